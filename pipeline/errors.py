@@ -84,5 +84,17 @@ class TooFewReplicas(RuntimeError):
     """Fewer pipelines are alive than --min-replicas requires."""
 
 
+class Preempted(SystemExit):
+    """The job has saved after the signal `number`, and this process exits with status 128 + `number`.
+
+    Attributes:
+        whole_job: whether all pipelines stop; otherwise this one leaves an elastic job.
+    """
+
+    def __init__(self, number: int, *, whole_job: bool) -> None:
+        super().__init__(128 + number)
+        self.number, self.whole_job = int(number), whole_job
+
+
 class DeadlockError(RuntimeError):
     """The workers' programs cannot finish; the message names the action at which each one is blocked."""

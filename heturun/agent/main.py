@@ -5,6 +5,8 @@
 There is one agent per host with the local and ssh launchers, and one per rank under mpirun. If the connection breaks,
 the launcher sends "stop" or mpirun sends SIGTERM, each process group gets SIGTERM and, after a grace period, SIGKILL.
 
+While the workers would save a checkpoint on SIGTERM or SIGUSR1, the agent reports those signals instead, and stays.
+
 The agent needs only the standard library and `cryptography`. It spawns from its main thread, because PR_SET_PDEATHSIG
 fires when the spawning thread exits.
 """
@@ -33,6 +35,7 @@ from heturun.agent.send_queue import SendQueue
 from pipeline.cluster import channel as wire
 from pipeline.cluster import cpu_limits
 from pipeline.cluster.addresses import resolve
+from pipeline.cluster.signals import HOLD, PREEMPT, PREEMPTION_SIGNALS
 from pipeline.cluster.version_check import version_info
 
 GRACE_S = 2.0  # between SIGTERM and SIGKILL
@@ -58,6 +61,7 @@ class StopRequest(NamedTuple):
 
     what: str
     ranks: frozenset[int] | None = None  # None: all
+    number: int = 0  # of the signal
 
 
 class Child:
@@ -86,6 +90,9 @@ class Agent:
         self.open: set[int] = set()  # ranks not yet reported as closed
         self.disconnected = threading.Event()  # set when the launcher disconnects
         self.abandoned = False  # the launcher disconnected before the processes had exited
+        self.held = False  # whether the workers save on a signal
+        self.preempted = threading.Event()  # set when the launcher has asked them to
+        self.parent_pid = os.getppid()
 
     def run(self, start: wire.ControlMessage) -> None:
         changes = {
@@ -120,7 +127,10 @@ class Agent:
             return StopRequest("kill", frozenset(rank for rank, end in ends.items() if end == first))
 
     def _handle(self, event: Ended | StopRequest) -> None:
-        if isinstance(event, StopRequest):
+        if isinstance(event, StopRequest) and self._sits_out(event.number):
+            for rank in self._living():
+                self.send_queue.put({"type": "signalled", "rank": rank, "signal": int(event.number)})
+        elif isinstance(event, StopRequest):
             self._end(event)
         elif event.status is None:
             self.open.discard(event.rank)
@@ -129,6 +139,15 @@ class Agent:
             status = 128 - event.status if event.status < 0 else event.status
             killed = self.children[event.rank].killed
             self.send_queue.put({"type": "exit", "rank": event.rank, "status": status, "killed": killed})
+
+    def _sits_out(self, number: int) -> bool:
+        """Return whether the workers get to save after this signal.
+
+        The parent's death also arrives as SIGTERM. It ends them, unless it is part of a signal to the whole job.
+        """
+        if not self.held or number not in PREEMPTION_SIGNALS:
+            return False
+        return os.getppid() == self.parent_pid or self.preempted.wait(ABORT_GRACE_S)
 
     def _living(self) -> dict[int, Child]:
         """Return the started processes that are not yet closed, by rank."""
@@ -204,9 +223,13 @@ class Agent:
         while (message := self.channel.receive()) is not None:
             if message["type"] == "output_ack":
                 self.send_queue.acknowledge()
-                continue
-            ranks = message.get("ranks")
-            self.events.put(StopRequest(str(message["type"]), None if ranks is None else frozenset(ranks)))
+            elif message["type"] == HOLD:
+                self.held = bool(message["on"])
+            elif message["type"] == PREEMPT:
+                self.preempted.set()
+            elif message["type"] in ("stop", "kill"):
+                ranks = message.get("ranks")
+                self.events.put(StopRequest(str(message["type"]), None if ranks is None else frozenset(ranks)))
         self.disconnected.set()
         self.events.put(StopRequest("lost"))
 
@@ -340,9 +363,9 @@ def main(argv: list[str] | None = None) -> int:
         )
         return 1
     agent = Agent(channel, options.connect, key, lost_s=options.lost_after)
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+    for number in (*PREEMPTION_SIGNALS, signal.SIGINT, signal.SIGHUP):
         if number == signal.SIGTERM or signal.getsignal(number) is not signal.SIG_IGN:  # PDEATHSIG needs SIGTERM
-            signal.signal(number, lambda *_: agent.events.put(StopRequest("signal")))
+            signal.signal(number, lambda number, _: agent.events.put(StopRequest("signal", number=number)))
     _prctl(PR_SET_PDEATHSIG, signal.SIGTERM)  # mpirun or the ssh session may die silently
     ranks = [int(rank) for rank in options.ranks.split(",")]
     channel.send({"type": "agent", "ranks": ranks, "incarnation": options.incarnation, **version_info()})

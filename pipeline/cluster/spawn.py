@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from pipeline.cluster.signals import helper_environment
 from pipeline.errors import PeerLost
 
 START_S = 60.0  # timeout for the process to print its address
@@ -26,7 +27,7 @@ def spawn(module: str, what: str, key: bytes, address: str) -> tuple[subprocess.
     kept = {name: value for name, value in os.environ.items() if name != "HETURUN_CONTROL"}
     process = subprocess.Popen(
         [sys.executable, "-m", module, "--address", address, "--until-eof"],
-        env={**kept, "HETURUN_KEY": key.hex(), "PYTHONPATH": path},
+        env={**kept, **helper_environment(), "HETURUN_KEY": key.hex(), "PYTHONPATH": path},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     )

@@ -16,7 +16,6 @@ from __future__ import annotations
 import argparse
 import os
 import select
-import signal
 import socket
 import subprocess
 import sys
@@ -34,6 +33,7 @@ from zmq.utils.z85 import encode as z85_encode
 from pipeline.cluster.channel import join_address, split_address
 from pipeline.cluster.launcher_client import SERVER_LOST, SERVER_RETURNED, STOPPED, LauncherClient
 from pipeline.cluster.pending_connections import raise_file_limit
+from pipeline.cluster.signals import HelperSignals
 from pipeline.cluster.spawn import spawn
 from pipeline.coordination.rpc.codec import Malformed
 from pipeline.coordination.rpc.curve_keys import curve_keys
@@ -269,18 +269,18 @@ def spawn_coordinator(key: bytes, address: str) -> tuple[subprocess.Popen[bytes]
         raise CoordinatorLost(str(error)) from None
 
 
-def _end_on_signals(coordinator: Coordinator) -> None:
+def _end_on_signals(coordinator: Coordinator) -> HelperSignals:
     """Exit on SIGTERM and SIGINT, with a failure status if workers still need the coordinator."""
 
     def end(number: int, frame: FrameType | None) -> None:
         raise SystemExit(128 + number if coordinator.needed else 0)
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, end)
+    return HelperSignals(end)
 
 
-def _watch(coordinator: Coordinator, message: dict[str, Any]) -> None:
+def _watch(coordinator: Coordinator, signals: HelperSignals, message: dict[str, Any]) -> None:
     """Handle a message from the launcher, ignoring unknown ones."""
+    signals.on_push(message)
     pipeline, incarnation = message.get("pipeline"), message.get("incarnation")
     if message.get("type") == "lost" and isinstance(pipeline, int) and isinstance(incarnation, int | None):
         coordinator.lost(pipeline, str(message.get("message")), incarnation)
@@ -293,10 +293,10 @@ def main() -> None:
     options = parser.parse_args()
     raise_file_limit()
     coordinator = Coordinator(bytes.fromhex(os.environ["HETURUN_KEY"]), options.address)
-    _end_on_signals(coordinator)
+    signals = _end_on_signals(coordinator)
     if options.until_eof:
         coordinator.end_with_stdin()
-    control = LauncherClient.from_environment(on_push=lambda message: _watch(coordinator, message))
+    control = LauncherClient.from_environment(on_push=lambda message: _watch(coordinator, signals, message))
     if control is not None:
         control.publish("coordinator", coordinator.address)
         coordinator.on_stopped = partial(control.publish, STOPPED)

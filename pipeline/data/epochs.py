@@ -20,7 +20,7 @@ A segment is the stretch between two sync points. Dispatched batches have global
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
@@ -137,7 +137,7 @@ class StepSchedule:
         return self.total_batches
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(kw_only=True)
 class Segments:
     """A run divided at its sync points, in global batch indices.
 
@@ -159,6 +159,21 @@ class Segments:
             at = self.step_schedule.next_sync_point(at)
             sync_points.append(at)
         return tuple(sync_points)
+
+    def end_early(self, segment: int, batches: int) -> None:
+        """Make a segment end after `batches` batches, for an unscheduled checkpoint; the rest becomes the next one.
+
+        A rank that has missed earlier cuts gets the right ranges from the next segment on.
+        """
+        before = (*self.sync_points, *(batches,) * segment)[:segment]
+        after = replace(self).sync_points  # as scheduled
+        self.sync_points = (*before, batches, *(point for point in after if point > batches))
+
+    def checkpoints(self, segment: int) -> bool:
+        """Whether a checkpoint follows a segment: by the schedule, or because the segment was ended early for one."""
+        schedule, batches = self.step_schedule, self.sync_points[segment]
+        start = self.sync_points[segment - 1] if segment else schedule.start
+        return schedule.checkpoints(batches) or batches < schedule.next_sync_point(start)
 
     def batch_indices(self, segment: int) -> tuple[int, int]:
         """Return the half-open range of a segment's global batch indices."""

@@ -49,6 +49,7 @@ class ElasticReplicas:
         timeout_s: how long to keep trying to copy a replica's state.
         per_replica_momentum: whether the optimiser's state differs between replicas.
         follows_team_leader: whether it rejoins as a copy of its team's first pipeline, which waits for it.
+        interruptible: whether segments may end early, for unscheduled checkpoints.
         now, pause: the clock and its sleep; the simulators replace them.
 
     Attributes:
@@ -72,6 +73,7 @@ class ElasticReplicas:
         timeout_s: float,
         per_replica_momentum: bool = False,
         follows_team_leader: bool = False,
+        interruptible: bool = False,
         now: Callable[[], float] = perf_counter,
         pause: Callable[[float], object] = sleep,
     ) -> None:
@@ -84,6 +86,7 @@ class ElasticReplicas:
         self._reset_sync, self._on_rejoin = begin, on_rejoin
         self._per_replica_momentum, self._follows_team_leader = per_replica_momentum, follows_team_leader
         self._timeout_s, self._now, self._pause = timeout_s, now, pause
+        self._interruptible = interruptible
         self._state: ReplicaState
         self._last_batch_index = 0  # the global index of the last batch trained here
         self._live: Sequence[int] = ()
@@ -158,6 +161,7 @@ class ElasticReplicas:
             copied = self._copy_live_replica()
         welcome = self._group.client.refreshed().result()
         self._group.update_peers()
+        self._catch_up_on_cuts(welcome.segment)
         self._probe.reset()
         self._dispatcher.life = welcome.generation
         if copied < welcome.segment < len(self._segments.sync_points):
@@ -170,6 +174,14 @@ class ElasticReplicas:
         self._state.weights_replaced(self.k * self._sampler.microbatches)
         self._on_rejoin()
         self._group.event_log.note("joined", segment=self.segment, k=self.k, generation=welcome.generation)
+
+    def _catch_up_on_cuts(self, segment: int) -> None:
+        """Learn where a segment starts, since earlier ones may have ended early while this pipeline was away."""
+        segments = self._segments
+        if self._interruptible and segment > 0:
+            first = self._group.client.cut(segment).result().first
+            if segment >= len(segments.sync_points) or first != segments.batch_indices(segment)[0]:
+                segments.end_early(segment - 1, segments.batch(first))
 
     def _copy_live_replica(self, *, of_segment: int = 0) -> int:
         """Copy the state of a replica that has reached segment `of_segment`; return the segment that it was in.
@@ -237,14 +249,24 @@ class ElasticReplicas:
         if self._probe.enabled:
             self._probe.updated(self._segments.update(batch_index) + 1)
 
+    def request_sync_point(self) -> None:
+        """Ask the coordinator to end the current segment at the next update that it can; safe from any thread."""
+        segments = self._segments
+        self._group.client.cut(self.segment, segments.pipelines * segments.step_schedule.accumulate)
+
+    def _answer_last_probes(self) -> None:
+        """Answer the probes up to the end of the segment, whichever replica did the last batches."""
+        first, stop = self._segments.batch_indices(self.segment)
+        if stop > first:
+            self._probe.updated(self._segments.update(stop - 1) + 1)
+
     def final_sync(self) -> None:
         """Average weights and running statistics over all live replicas; retry if one is lost meanwhile."""
         assert self._dispatcher.end is not None, "the segment has ended"
         self.k = self._dispatcher.end
         self.mixer.drain()
-        first, stop = self._segments.batch_indices(self.segment)
-        if stop > first:  # every replica answers the last probes, whichever did the last batches
-            self._probe.updated(self._segments.update(stop - 1) + 1)
+        if not self._interruptible:  # else the end is not known yet
+            self._answer_last_probes()
         if self._dispatcher.abandoned:
             raise self._group.client.failure or CoordinatorLost("the coordinator is gone")
         self._group.p2p.memory.clear()  # the buffers of updates and of this average differ in size
@@ -281,19 +303,33 @@ class ElasticReplicas:
         client, segment = self._group.client, self.segment
         for attempt in count():
             group = client.final(segment, attempt).result()
+            stop = self._learn_end() if self._interruptible else None
             lost = client.lost_servers
             settle = self.sync.settle(local, group)
             mean = drive_generator(settle, self._group.comm_context)  # None: the survivors try again
             # Replicated servers may differ in their last bits, so all workers must have read the same ones. The gather
             # spans all stages: none begins the next segment while another still averages.
             read = None if mean is None or lost != client.lost_servers else sorted(lost)
-            # of all stages: nobody begins the next segment while others still average
+            if read is not None and stop is not None:
+                read = [stop, *read]
             consistent = client.gather(f"final/{segment}/{attempt}", read, "all", "alike").result()
             if mean is not None and consistent:
+                if stop is not None:
+                    self._end_segment_at(stop)
                 if lost and segment + 1 < len(self._segments.sync_points):
                     self._restore_servers(group.members)
                 return mean, group.members
         raise AssertionError("count() has no end")
+
+    def _learn_end(self) -> int:
+        """Return the global batch index at which the segment has ended; it is final once a final group has formed."""
+        return self._group.client.cut(self.segment).result().stop
+
+    def _end_segment_at(self, stop: int) -> None:
+        segments = self._segments
+        if stop < segments.batch_indices(self.segment)[1]:
+            segments.end_early(self.segment, segments.batch(stop))
+        self._answer_last_probes()
 
     def _restore_servers(self, members: Sequence[int]) -> None:
         """Restore restarted parameter servers from their peers, while all workers wait so that nothing changes."""
@@ -307,7 +343,7 @@ class ElasticReplicas:
             if local is not None:
                 self._state.write(local)
                 self._state.weights_replaced(self.k * self._sampler.microbatches)
-            if self._segments.step_schedule.checkpoints(self._segments.sync_points[self.segment]):
+            if self._segments.checkpoints(self.segment):
                 self._reset_sync()  # as a run that resumes from this checkpoint will
         self.segment += 1
 
@@ -338,6 +374,18 @@ class ElasticReplicas:
         if self._group.pipeline not in self._live:
             raise Fenced("the other pipelines have continued without this one")
         return len(self._live), list(self._live).index(self._group.pipeline)
+
+    def vote(self, votes: dict[str, float]) -> dict[str, float] | None:
+        """Sum the votes of all live ranks; None after an error, which all stages meet again in the next segment."""
+        with suppress(*DEFERRED_ERRORS):
+            summed: dict[str, float] = self._group.gather("votes", votes, scope="all", fold="sum")
+            return summed
+        return None
+
+    def leave(self) -> None:
+        """Leave at a sync point a job that continues, so that the others need not wait for a missed heartbeat."""
+        with suppress(*DEFERRED_ERRORS):
+            self._group.client.leave().result()
 
     def run_on_writer(self, write: Callable[[], None], *, last: bool) -> None:
         is_writer = self.writer_pipeline == self._group.pipeline

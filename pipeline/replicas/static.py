@@ -5,17 +5,19 @@ Only BatchNorm's running statistics differ between them. These are averaged at e
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from pipeline.data.batch_assignment import BatchAssignment, StaticBatchIndices
 from pipeline.data.epochs import Segments
 from pipeline.data.sampler import TrainSampler
 from pipeline.replicas.collectives import StaticCollectives
+from pipeline.replicas.early_stop import BatchGate
 from pipeline.replicas.protocol import Participants, ReplicaState
 from pipeline.replicas.reducer import GradientReducer
 from pipeline.stage.executor import NoMixer, NoReducer, Reducer
@@ -28,6 +30,11 @@ class StaticReplicas:
     Args:
         plan: the sampler of this pipeline.
         late: names of the (tied) parameters that receive more gradient after the backward.
+
+    Attributes:
+        gate: gives the batches of the current segment, which may end early.
+        unaveraged: at a sync point that was not scheduled, the running statistics of all replicas by name, each
+            (pipelines, ...). Training continues from them, so that its result does not depend on such a stop.
     """
 
     segment, writer_pipeline = 0, 0
@@ -54,6 +61,8 @@ class StaticReplicas:
             begin=start * plan.microbatches,
             end=end * plan.microbatches,
         )
+        self.gate = BatchGate()
+        self.unaveraged: dict[str, Tensor] = {}
         self.reducer, self.mixer = self._make_reducer(late), NoMixer()
 
     def _make_reducer(self, late: frozenset[str]) -> Reducer:
@@ -78,25 +87,52 @@ class StaticReplicas:
 
     def begin_segment(self) -> BatchAssignment:
         first, stop = self._assignment.segments.batch_indices(self.segment)
-        return replace(self._assignment, first=first, batch_indices=StaticBatchIndices(stop))
+        self.gate.begin(first, stop)
+        return replace(self._assignment, first=first, batch_indices=self.gate)
 
     def after_update(self, assignment: BatchAssignment, microbatch: int) -> None:
         return None
 
     @torch.no_grad()
     def final_sync(self) -> None:
+        segments, stop = self._assignment.segments, self.gate.stop
+        early = stop < segments.batch_indices(self.segment)[1]
+        if early:
+            segments.end_early(self.segment, stop)
         if self._pipelines == 1:
             return
         buffers = self._stage.floating_buffers()
         if not buffers:
             return
         flat = torch.cat([buffer.flatten() for buffer in buffers])
+        if early:
+            self.unaveraged = self._gather_statistics(flat, buffers)
         dist.all_reduce(flat, group=self._collectives.column())
         means = torch.split(flat.div_(self._pipelines), [buffer.numel() for buffer in buffers])
         for buffer, mean in zip(buffers, means, strict=True):
             buffer.copy_(mean.view_as(buffer))
 
+    def _gather_statistics(self, flat: Tensor, buffers: list[Tensor]) -> dict[str, Tensor]:
+        rows = [torch.empty_like(flat) for _ in range(self._pipelines)]
+        dist.all_gather(rows, flat, group=self._collectives.column())
+        columns = torch.stack(rows).split([buffer.numel() for buffer in buffers], dim=1)
+        by_address = {buffer.data_ptr(): column for buffer, column in zip(buffers, columns, strict=True)}
+        return {
+            name: by_address[live.data_ptr()].reshape(self._pipelines, *live.shape).clone()
+            for name, live in self._stage.model_state().items()
+            if live.numel() and live.data_ptr() in by_address
+        }
+
+    @torch.no_grad()
+    def restore_statistics(self, unaveraged: Mapping[str, Tensor]) -> None:
+        """Replace this replica's running statistics by its rows of `unaveraged`."""
+        live = self._stage.model_state() if unaveraged else {}
+        for name, rows in unaveraged.items():
+            live[name].copy_(rows[self._collectives.world.pipeline])
+
     def next_segment(self) -> None:
+        self.restore_statistics(self.unaveraged)
+        self.unaveraged = {}
         self.segment += 1
 
     def close(self) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from time import perf_counter
@@ -240,10 +240,15 @@ class Executor:
 
     def evaluate(self, program: Program) -> dict[str, float]:
         """Run a forward-only program; return the criterion's sums on the last stage, and {} elsewhere."""
+        return self.evaluate_parts([program])
+
+    def evaluate_parts(self, programs: Iterable[Program]) -> dict[str, float]:
+        """Like `evaluate`, for several programs in turn; each is requested when the one before it has ended."""
         self.stage.train(False)
         kept, busy_s = self.stage.take_sums(), self._busy_s
         try:
-            self._run(program, self._evaluation)
+            for program in programs:
+                self._run(program, self._evaluation)
         finally:
             self.stage.train(True)
             self._busy_s = busy_s

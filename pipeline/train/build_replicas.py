@@ -165,6 +165,7 @@ def _elastic(
         timeout_s=world.timeout_s,
         per_replica_momentum=mixes and stage.optimizer_keys != frozenset(),
         follows_team_leader=world.pipeline % settings.team > 0,
+        interruptible=settings.checkpoint is not None,
     )
     return SyncComponents(replicas, (SynchroniserState(sync, vector),))
 

@@ -6,8 +6,8 @@ import atexit
 import gc
 import math
 import os
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -18,12 +18,13 @@ import torch
 
 from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.malloc_tuning import keep_freed_memory
+from pipeline.cluster.signals import saving_on_signals
 from pipeline.cluster.world import World
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.config.training import PlacementConfig
 from pipeline.core.io.stdout import print_line as print_line  # released scripts import it from here
 from pipeline.core.log import STDOUT, get_logger, logging_rank, set_log_level
-from pipeline.errors import Fenced, UserError
+from pipeline.errors import Fenced, PeerLost, Preempted, TooFewReplicas, UserError
 from pipeline.hetero.load import read_profile
 from pipeline.hetero.preemption import PreemptibleMachine
 from pipeline.hetero.slowdowns import Slowdowns, check_places
@@ -77,6 +78,7 @@ def train(settings: Settings, task: Task, world: World, *, hooks: RunHooks = NO_
     Raises:
         UserError: the settings, layout, model and data do not fit together.
         PeerLost: another rank went away.
+        Preempted: a `SystemExit`; the run has saved to --checkpoint after SIGTERM or SIGUSR1.
     """
     set_log_level(settings.log_level)
     set_up_device(settings, world)
@@ -103,12 +105,35 @@ def train(settings: Settings, task: Task, world: World, *, hooks: RunHooks = NO_
             check_weights(settings, task)
             measure(settings, task, StaticCollectives(world))
         elif world.identity.threads:
-            run_threads(settings, task, world, partial(train_rank, hooks=hooks))
+            with _catching_signals(settings, world):
+                run_threads(settings, task, world, partial(train_rank, hooks=hooks))
         else:
             if settings.elastic and not is_elastic(settings.synchroniser):  # it cannot lose a replica
                 settings = replace(settings, min_replicas=world.num_pipelines)
             collectives = ElasticCollectives(world, settings) if elastic else StaticCollectives(world)
-            train_rank(settings, task, collectives, hooks=hooks)
+            with _catching_signals(settings, world):
+                train_rank(settings, task, collectives, hooks=hooks)
+
+
+def _catching_signals(settings: Settings, world: World) -> AbstractContextManager[None]:
+    return nullcontext() if settings.checkpoint is None else saving_on_signals(settings.grace_s, world.control)
+
+
+@contextmanager
+def _closing_if_preempted(trainer: Trainer) -> Iterator[None]:
+    """Close the logs if the body stops on a signal; if the whole job does, no rank exits before all have saved."""
+    try:
+        yield
+    except Preempted as stop:
+        trainer.log.close()
+        trainer.progress.close()
+        if stop.whole_job:
+            with suppress(PeerLost, TooFewReplicas):  # the checkpoint is complete, whoever goes away now
+                trainer.collectives.barrier()
+                trainer.replicas.close()
+                trainer.transport.close()
+                trainer.collectives.close()
+        raise
 
 
 def train_rank(
@@ -136,14 +161,14 @@ def train_rank(
     )
     trainer = Trainer(plan, task, collectives, transport, slowdowns)
     checkpoints, trace_failure, summary_failure = trainer.checkpoints, "", ""
-    with checkpoints.open():
+    with _closing_if_preempted(trainer), checkpoints.open():
         if not collectives.joined_late:  # else it copies a live replica
             checkpoints.load()
         hooks.after_load(trainer)
         gc.freeze()  # else a collection scans all that was loaded in the middle of a step, and the other ranks wait
         collectives.barrier()
         started = perf_counter()
-        with machine.until_preempted():
+        with machine.until_preempted(), trainer.interrupts.watching():
             trainer.run()
         warn_if_slowdown_unused(slowdowns, world.places, perf_counter() - started, f"--hetero {settings.hetero}")
         if not trainer.job_ended:

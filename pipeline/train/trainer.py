@@ -45,6 +45,7 @@ from pipeline.stage.run_ahead import run_ahead_limit
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.train.build_replicas import make_sync_components, plan_segments
 from pipeline.train.checkpointing.manager import CheckpointManager
+from pipeline.train.interrupts import Interrupts
 from pipeline.train.loader_setup import input_ranks, loader_workers
 from pipeline.train.lr.scheduler import LRScheduler
 from pipeline.train.lr.user_scheduler import UserLRScheduler
@@ -59,7 +60,7 @@ from pipeline.train.stateful import (
     WeightsState,
 )
 from pipeline.train.user_optimizer import UserOptimizerState, check_splittable, choose_optimizer
-from pipeline.train.validation import run_validation, validation_hooks
+from pipeline.train.validation import run_interruptible_validation, run_validation, validation_hooks
 from pipeline.transport import device_waiter
 from pipeline.transport.protocol import Transport
 
@@ -97,14 +98,19 @@ class Trainer:
     # --- the loop
 
     def run(self) -> None:
-        """Train from the current position to the end of the step schedule."""
-        replicas, segments = self.replicas, len(self.segments.sync_points)
-        first = self.segments.batch_indices(0)[0] if segments and not self.collectives.joined_late else None
+        """Train from the current position to the end of the step schedule.
+
+        Raises:
+            Preempted: the job has saved after a signal, and this pipeline stops.
+        """
+        replicas, segments = self.replicas, self.segments
+        first = segments.batch_indices(0)[0] if segments.sync_points and not self.collectives.joined_late else None
         self.log.begin(self.batches, first)
+        self._catch_up_on_validation()
         try:
             with replicas.rejoin_if_fenced():
                 replicas.initial_sync(self.replica_state)
-            while replicas.segment < segments:
+            while replicas.segment < len(segments.sync_points):  # an unscheduled checkpoint adds one
                 with replicas.rejoin_if_fenced():
                     self.train_segment(replicas.begin_segment())
                     replicas.final_sync()
@@ -140,6 +146,7 @@ class Trainer:
         self._counted = batch + 1
         self.live_stats.updated(self.samples)
         self.replicas.after_update(assignment, microbatch)
+        self.checkpoints.poll()
         if self.world.is_last_stage:  # only it has a loss
             batch_index = assignment.batch_index(batch)
             self.log.updated(self.segments.batch(batch_index) + 1, batch_index, self.stage.take_sums())
@@ -156,22 +163,48 @@ class Trainer:
         if self.step_schedule.ends_epoch(batches):
             self.checkpoints.call_epoch_hook(batches)
         pipelines, index = self.replicas.size_and_index()
-        if self.step_schedule.validates(batches):
-            sums = self._validate(pipelines=pipelines, pipeline=index)
-            if message := self.lr_scheduler.after_validation(batches, sums):
-                self.log.info(message)
-        if self.step_schedule.checkpoints(batches):
-            self.checkpoints.save(batches)
+        validates, sums = self.step_schedule.validates(batches), None
+        if validates:
+            sums = self._validate(pipelines=pipelines, pipeline=index, interruptible=self._may_give_up_validation())
+        decision = self.interrupts.vote(live=pipelines, validated=sums is not None or not validates)
+        if sums is not None and not decision.unvalidated:
+            self._after_validation(sums)
+        if self.segments.checkpoints(segment):
+            self.checkpoints.save(batches, stopping=bool(decision.number), unvalidated=decision.unvalidated)
+            self.interrupts.restart_clock()
+        self.interrupts.act(decision, updates=self.step_schedule.updates_after(batches))
         self.log.paused(perf_counter() - started)
+
+    def _may_give_up_validation(self) -> bool:
+        """Return whether a signal ends a validation; not if pipelines that may stay need it for their learning rate."""
+        return self.interrupts.enabled and not (self.collectives.is_elastic and self.lr_scheduler.stateful)
+
+    def _after_validation(self, sums: dict[str, float]) -> None:
+        self._log_validation(sums)
+        if message := self.lr_scheduler.after_validation(self.batches, sums):
+            self.log.info(message)
+
+    def _catch_up_on_validation(self) -> None:
+        """Make the validation that a signal interrupted just before the resumed checkpoint."""
+        if self.checkpoints.unvalidated and self.step_schedule.validate_every:
+            self._after_validation(
+                self._validate(pipelines=self.world.num_pipelines, pipeline=self.world.pipeline) or {}
+            )
+
+    def _log_validation(self, sums: dict[str, float]) -> None:
+        self.log.validated(self.batches, sums or dict.fromkeys(self.task.criterion.names, 0.0))
 
     def evaluate(self) -> None:
         """Validate the current weights, in place of `run`; called by all ranks."""
         pipelines, index = self.replicas.size_and_index()
-        self._validate(pipelines=pipelines, pipeline=index)
+        self._log_validation(self._validate(pipelines=pipelines, pipeline=index) or {})
         self.log.close()
 
-    def _validate(self, *, pipelines: int, pipeline: int) -> dict[str, float]:
-        """Validate on shard `pipeline` of `pipelines`; return the criterion's sums on the last stage, else {}."""
+    def _validate(self, *, pipelines: int, pipeline: int, interruptible: bool = False) -> dict[str, float] | None:
+        """Validate on shard `pipeline` of `pipelines`; return the criterion's sums on the last stage, else {}.
+
+        If it is `interruptible`, a signal ends it early, and the result is None.
+        """
         val, world = self.task.val, self.world
         assert val is not None
         sampler = ValidationSampler(
@@ -185,10 +218,13 @@ class Trainer:
             self._feed(val.targets, sampler, 0, None, 0) if world.is_last_stage else None,
             device=world.device,
         )
+        if interruptible:
+            give_up = self.interrupts.pipeline_is_signalled
+            return run_interruptible_validation(
+                self.executor, self.transport, self.plan.shape, hooks, batches=sampler.count, give_up=give_up
+            )
         program = schedules.forward_only(self.plan.shape, world.stage, range(sampler.count))
-        sums = run_validation(self.executor, self.transport, program, hooks)
-        self.log.validated(self.batches, sums or dict.fromkeys(self.task.criterion.names, 0.0))
-        return sums
+        return run_validation(self.executor, self.transport, program, hooks)
 
     def _log_traffic(self) -> None:
         """Log the bytes that all ranks have sent to other replicas since the last sync point."""
@@ -310,7 +346,7 @@ class Trainer:
             on_rejoin=lambda: self.log.joined(),
             uneven=task.criterion.uneven,
         )
-        self.replicas = components.replicas
+        self.replicas, self.interrupts = components.replicas, Interrupts(plan, collectives, components.replicas)
         self.lr_scheduler = self._make_lr_scheduler()
         self.cuda_timer = self._make_cuda_timer()
         self._end_step = self.recorder.end_step if self.cuda_timer is None else self.cuda_timer.end_step

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+
 import torch
 
 from pipeline.data.loader import InputSupply, MicrobatchFeed
 from pipeline.schedules.orders import Program
+from pipeline.schedules.pipeline_spec import PipelineSpec
+from pipeline.schedules.program import forward_only
 from pipeline.stage.executor import Executor, Hooks
 from pipeline.transport.protocol import Transport
+
+PART_BATCHES = 16  # per worker, between two chances to give up a validation; the pipeline drains there
 
 
 def validation_hooks(inputs: MicrobatchFeed | None, targets: MicrobatchFeed | None, *, device: torch.device) -> Hooks:
@@ -29,3 +35,31 @@ def run_validation(executor: Executor, transport: Transport, program: Program, h
         transport.flush()
     executor.hooks = training
     return sums
+
+
+def run_interruptible_validation(
+    executor: Executor,
+    transport: Transport,
+    spec: PipelineSpec,
+    hooks: Hooks,
+    *,
+    batches: int,
+    give_up: Callable[[], bool],
+) -> dict[str, float] | None:
+    """Like `run_validation` over `batches` batches, but return None as soon as `give_up()`, which all stages call."""
+    size, complete = PART_BATCHES * spec.workers, True
+
+    def parts() -> Iterator[Program]:
+        nonlocal complete
+        for first in range(0, batches, size):
+            if first and give_up():
+                complete = False
+                return
+            yield forward_only(spec, executor.position, range(first, min(first + size, batches)))
+            transport.flush()
+
+    training, executor.hooks = executor.hooks, hooks
+    with transport.unlimited():
+        sums = executor.evaluate_parts(parts())
+    executor.hooks = training
+    return sums if complete else None

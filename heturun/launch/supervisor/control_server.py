@@ -34,6 +34,7 @@ from heturun.launch.supervisor.root_cause import USER_ERROR_STATUS
 from heturun.launch.supervisor.status_poll import StatusPoller
 from pipeline.cluster import channel as wire
 from pipeline.cluster.pending_connections import PendingConnections, raise_file_limit
+from pipeline.cluster.signals import END, HOLD, SIGNALLED
 from pipeline.cluster.version_check import VersionChecker, version_info
 from pipeline.core.io.encoding import describe_parse_error
 
@@ -91,6 +92,31 @@ class PushQueues:
                 self._waiting.setdefault(rank, []).append(message)
 
 
+class Announcements:
+    """Messages for all agents and processes; one that connects later gets the newest of each type."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._channels: set[wire.Channel] = set()
+        self.newest: dict[str, wire.ControlMessage] = {}
+
+    def subscribe(self, channel: wire.Channel) -> None:
+        with self._lock:
+            self._channels.add(channel)
+            for message in self.newest.values():
+                _send(channel, message)
+
+    def unsubscribe(self, channel: wire.Channel) -> None:
+        with self._lock:
+            self._channels.discard(channel)
+
+    def send(self, message: wire.ControlMessage) -> None:
+        with self._lock:
+            self.newest[message["type"]] = message
+            for channel in self._channels:
+                _send(channel, message)
+
+
 class AgentRanks(NamedTuple):
     """The ranks that an agent runs."""
 
@@ -121,6 +147,7 @@ class ControlServer:
     ) -> None:
         self._key, self._start, self._deliver, self._lost_s = key, start, deliver, lost_s
         self._values_store, self._pushes = KeyValueStore(), PushQueues()
+        self._announcements = Announcements()
         self.poller = StatusPoller()
         self._hang_reporter = HangReporter(self.poller, deliver)
         self._agents: dict[wire.Channel, AgentRanks] = {}
@@ -143,6 +170,8 @@ class ControlServer:
 
     def broadcast_stop(self, what: str) -> None:
         """Send "stop" (SIGTERM, then SIGKILL) or "kill" to every agent, including those that connect later."""
+        if HOLD in self._announcements.newest:  # processes would take SIGTERM for a pre-emption
+            self.announce({"type": END})
         with self._lock:
             self._stop_request = what
             agents = list(self._agents)
@@ -151,6 +180,8 @@ class ControlServer:
 
     def abandon(self, ranks: Collection[int], incarnation: int) -> None:
         """Stop only these ranks, and keep agents that connect later from starting them."""
+        for rank in ranks if HOLD in self._announcements.newest else ():
+            self.push(rank, {"type": END, "incarnation": incarnation})
         with self._lock:
             self._abandoned.update((rank, incarnation) for rank in ranks)
             agents = [agent for agent, theirs in self._agents.items() if set(theirs.ranks) & set(ranks)]
@@ -160,6 +191,10 @@ class ControlServer:
     def push(self, rank: int, message: wire.ControlMessage) -> None:
         """Send an unsolicited message to a process as soon as it is connected."""
         self._pushes.send(rank, message)
+
+    def announce(self, message: wire.ControlMessage) -> None:
+        """Send a message to all agents and processes, including those that connect later."""
+        self._announcements.send(message)
 
     def has_agents(self) -> bool:
         """Whether any agent is still connected."""
@@ -233,6 +268,7 @@ class ControlServer:
             wanted = [rank for rank in ranks if (rank, incarnation) not in self._abandoned]
             broadcast_stop = self._stop_request if wanted else "stop"
         _send(channel, self._start(wanted, incarnation) if broadcast_stop is None else {"type": broadcast_stop})
+        self._announcements.subscribe(channel)
         why = None
         try:
             while (message := channel.receive()) is not None:
@@ -243,17 +279,20 @@ class ControlServer:
                     if message["type"] == "output":
                         _send(channel, {"type": "output_ack"})  # flow control: see `SendQueue`
         finally:
+            self._announcements.unsubscribe(channel)
             with self._lock:
                 del self._agents[channel]
             self._deliver(Lost(ranks, why or WENT_AWAY, incarnation, explained=why is not None))
 
     def _serve_process(self, channel: wire.Channel, rank: int, incarnation: int) -> None:
         self._pushes.connected(rank, channel)
+        self._announcements.subscribe(channel)
         self.poller.connected(rank, channel)
         try:
             while (message := channel.receive()) is not None:
                 self._handle_message(channel, message, rank, incarnation)
         finally:
+            self._announcements.unsubscribe(channel)
             self.poller.disconnected(rank, channel)
 
     def _handle_message(self, channel: wire.Channel, message: wire.ControlMessage, rank: int, incarnation: int) -> None:
@@ -309,6 +348,8 @@ def _event(message: wire.ControlMessage, incarnation: int) -> JobEvent:
         return RankOutput(rank, str(message["stream"]), [str(line) for line in message["lines"]])
     if kind == "exit":
         return Exited(rank, int(message["status"]), bool(message["killed"]), incarnation)
+    if kind == "signalled":
+        return Published(rank, SIGNALLED, str(int(message["signal"])))
     if kind == "closed":
         return Closed(rank, incarnation)
     raise ValueError(f"unknown message type {kind!r}")

@@ -4,7 +4,8 @@
                │  ▲
                └──┘  actions of `elastic_policy`: abandon or restart a pipeline; start helpers on demand
 
-The first Ctrl-C stops the job; a second one kills it at once.
+The first Ctrl-C stops the job; a second one kills it at once. SIGTERM and SIGUSR1 first let a job that
+writes checkpoints save one (`grace_period`).
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
@@ -68,12 +70,14 @@ from heturun.launch.supervisor.elastic_policy import (
     SupervisorState,
     TooFewPipelines,
 )
+from heturun.launch.supervisor.grace_period import GracePeriod
 from heturun.launch.supervisor.hang_report import format_hang_report
 from heturun.launch.supervisor.root_cause import RootCause
 from heturun.launch.supervisor.snapshot import build_snapshot
 from heturun.launch.supervisor.status_server import StatusServer
 from pipeline.cluster.channel import ControlMessage
 from pipeline.cluster.exit_handler import USER_STATUS
+from pipeline.cluster.signals import PREEMPTION_SIGNALS
 
 START_S = 60.0  # for all processes to start, unless --timeout is given
 STOP_S = 3.5  # from "stop" to "kill"; agents themselves send SIGKILL 2 s after SIGTERM
@@ -81,7 +85,8 @@ KILL_S = 1.0  # from "kill" to the launcher's exit
 LEAVE_S = 0.5  # for mpirun or ssh to exit after its agents, unless their host is unreachable
 FINISH_S = 10.0  # for mpirun to end after its processes did
 CHECKPOINT = "last checkpoint"  # key under which the workers publish the latest checkpoint's path
-SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+EXIT_S = 5.0  # for the workers to exit by themselves after they have saved on a signal
+SIGNALS = (signal.SIGINT, signal.SIGHUP, *PREEMPTION_SIGNALS)
 
 
 class Job:
@@ -131,6 +136,7 @@ class Job:
         self.stopping = False
         self.fallback_status = 1  # exit status for a failure that has none
         self.checkpoint: str | None = None
+        self.grace = GracePeriod(self.control, lambda line: console.note(line))
 
     def deliver(self, event: JobEvent) -> None:
         """Accept an event from the control server. Thread-safe."""
@@ -208,7 +214,7 @@ class Job:
         for running in self.running:
             threading.Thread(target=self._watch, args=(running,), daemon=True).start()
         self.control.serve()
-        end = self._supervise()
+        end = self._end_grace_period(self._supervise())
         if end is None:
             self.stopping = True
             self.control.broadcast_stop("stop")  # only helpers are left
@@ -217,6 +223,25 @@ class Job:
             self._stop()
         self.kill_all()
         return self._conclude(end)
+
+    def _end_grace_period(
+        self, end: RootCause | TooFewPipelines | Signalled | None
+    ) -> RootCause | TooFewPipelines | Signalled | None:
+        """Return the reason for ending the job: after a pre-emption it is the signal, whatever else has happened."""
+        grace, losses = self.grace, self.job_state.losses
+        if isinstance(end, TooFewPipelines) and grace.number is None and self.checkpoint is not None and losses:
+            number = (losses[-1].verdict.exited or 0) - 128  # the workers do not know heturun's --min-replicas
+            grace.number = number if number in PREEMPTION_SIGNALS else None
+        if grace.number is None or end == Signalled(signal.SIGINT):
+            return end
+        if isinstance(end, RootCause | TooFewPipelines):
+            self.console.note(self._describe(end.first if isinstance(end, TooFewPipelines) else end))
+        elif grace.finished:
+            self._until(lambda: self.job_state.closed, EXIT_S)
+        elif end is not None:
+            self.console.note("the grace period has ended before the checkpoint was written; --grace S gives more time")
+        self.console.note(f"last checkpoint: {self.checkpoint or 'none was written'}")
+        return Signalled(grace.number)
 
     def _watch(self, running: LaunchedProcess) -> None:
         """Collect a launch command's output, which is shown only if it fails, and emit an event when it exits."""
@@ -231,6 +256,8 @@ class Job:
         deadline = time.monotonic() + self.rules.start_s
         while True:
             now = time.monotonic()
+            if (preempted := self.grace.verdict(now)) is not None:
+                return preempted
             self.job_state, orders = self.job_state.orders(now)
             for action in orders:
                 self._execute(action)
@@ -247,7 +274,7 @@ class Job:
 
     def _wake_time(self, now: float, deadline: float) -> float | None:
         """Return when the event loop must wake up even without an event."""
-        times = [self.job_state.next_deadline(now), deadline if self.job_state.missing else None]
+        times = [self.grace.deadline, self.job_state.next_deadline(now), deadline if self.job_state.missing else None]
         known = [when for when in times if when is not None]
         return min(known) if known else None
 
@@ -259,7 +286,10 @@ class Job:
         except Empty:
             return None
         if isinstance(event, Signalled):
-            return event
+            if not self.grace.absorbs(event.number, time.monotonic(), stopping=self.stopping):
+                return event
+            self.job_state = replace(self.job_state, stopped=True)  # no pipeline is restarted any more
+            return None
         if isinstance(event, LaunchEnded):
             self.ended.append(event)
         else:
@@ -268,6 +298,7 @@ class Job:
         return None
 
     def _handle_event(self, event: JobEvent) -> None:
+        self.grace.observe(event)
         if isinstance(event, AgentJoined):
             self.connected.update((rank, event.incarnation) for rank in event.ranks)
         elif isinstance(event, Lost):
@@ -451,7 +482,8 @@ class Job:
         """Return whether a signal has arrived since the job ended, discarding all other events."""
         with contextlib.suppress(Empty):
             while True:
-                if isinstance(self.events.get_nowait(), Signalled):
+                event = self.events.get_nowait()
+                if isinstance(event, Signalled) and not self.grace.absorbs(event.number, 0.0, stopping=True):
                     return True
         return False
 

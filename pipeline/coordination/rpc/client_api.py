@@ -15,12 +15,15 @@ from pipeline.coordination.rpc.errors import Welcome
 from pipeline.coordination.rpc.messages import (
     AwaitClock,
     BeginSegment,
+    CutSegment,
     FindStateSource,
     GatherValue,
     JoinFinal,
     JoinGroup,
+    Leave,
     NextBatch,
     ProposeFirst,
+    SegmentRange,
     SendToLogger,
     ServerFilled,
     StateCopied,
@@ -101,6 +104,14 @@ class ClientApi(ABC):
     def batch_index(self, segment: int, k: int) -> Future[int | None]:
         """Request the global index of this pipeline's k-th batch, or None if its share of the segment ends at k."""
         return self.ask(NextBatch(segment, k))
+
+    def cut(self, segment: int, stride: int = 0) -> Future[SegmentRange]:
+        """End a segment early, at a multiple of `stride` batches from its start; with 0, only ask for its range."""
+        return self.ask(CutSegment(segment, stride))
+
+    def leave(self) -> Future[None]:
+        """Take this pipeline out of the job, which continues as if it were lost."""
+        return self.ask(Leave())
 
     def ready(self, step: int, scope: str = "") -> Future[Group]:
         """Request a group to average with. A pipeline that is not live gets a group of one."""

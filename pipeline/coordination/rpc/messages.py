@@ -123,6 +123,24 @@ class BeginSegment(NamedTuple):
     stop: int
 
 
+class CutSegment(NamedTuple):
+    """End the segment after the fewest multiples of `stride` batches that cover those granted; 0 only asks."""
+
+    segment: int
+    stride: int
+
+
+class SegmentRange(NamedTuple):
+    """The global batches [first, stop) of the current segment, after any cut."""
+
+    first: int
+    stop: int
+
+
+class Leave(NamedTuple):
+    """Take this worker's pipeline out of a job that continues."""
+
+
 class NextBatch(NamedTuple):
     """Request the global index of this pipeline's k-th batch."""
 
@@ -286,6 +304,8 @@ REQUESTS: dict[str, RequestKind] = {
     "hello": RequestKind(Hello, WelcomeReply, survives_fence=True),
     "begin": RequestKind(BeginSegment, Ack, waited_for=False),
     "batch": RequestKind(NextBatch, BatchGranted, survives_fence=True),  # all stages need the same reply
+    "cut": RequestKind(CutSegment, SegmentRange, survives_fence=True),  # likewise
+    "leave": RequestKind(Leave, Ack, survives_fence=True, survives_stop=True),
     "ready": RequestKind(JoinGroup, GroupFormed),
     "final": RequestKind(JoinFinal, GroupFormed),
     "wave": RequestKind(WavePushed, ClockTime),

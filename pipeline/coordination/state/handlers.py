@@ -15,15 +15,18 @@ from pipeline.coordination.rpc.messages import (
     BeginSegment,
     Bye,
     ClockTime,
+    CutSegment,
     FindStateSource,
     ForwardedValue,
     GatherValue,
     GroupFormed,
     JoinFinal,
     JoinGroup,
+    Leave,
     NextBatch,
     ProposeFirst,
     Refusal,
+    SegmentRange,
     SendToLogger,
     ServerFilled,
     StateCopied,
@@ -75,6 +78,12 @@ def bye(job: JobState, requester: Requester, request: Bye, now: float) -> Messag
     return Ack()
 
 
+def leave(job: JobState, requester: Requester, request: Leave, now: float) -> Message:
+    if job.is_live(requester.member):
+        job.lose(job.membership.pipeline_of(requester.member), "it was pre-empted, and has left", now)
+    return Ack()
+
+
 def state_source(job: JobState, requester: Requester, request: FindStateSource, now: float) -> Message:
     """Choose the replica to copy state from: the same for all stages of a pipeline, avoiding `not_from`.
 
@@ -121,6 +130,14 @@ def begin(job: JobState, requester: Requester, request: BeginSegment, now: float
     requester.member.segment, requester.member.behind = request.segment, False
     job.admit(now)
     return Ack()
+
+
+def cut(job: JobState, requester: Requester, request: CutSegment, now: float) -> Message:
+    """End the segment early, unless its final averages have begun: from then on all workers read the same range."""
+    is_open = request.segment == job.segment.segment and not job.closing
+    if request.stride > 0 and is_open and job.is_live(requester.member):
+        job.work_queue.cut(request.stride)
+    return SegmentRange(job.segment.first, job.work_queue.end)
 
 
 def batch_index(job: JobState, requester: Requester, request: NextBatch, now: float) -> Message:
@@ -217,10 +234,12 @@ HANDLERS: dict[type[Message], Handler] = {
     AwaitClock: clock,
     BeginSegment: begin,
     Bye: bye,
+    CutSegment: cut,
     FindStateSource: state_source,
     GatherValue: gather,
     JoinFinal: final,
     JoinGroup: ready,
+    Leave: leave,
     NextBatch: batch_index,
     ProposeFirst: first,
     StateCopied: refreshed,

@@ -382,6 +382,11 @@ class JobState:
         self.membership.servers.begin()
         self._synced_step = 0
 
+    @property
+    def closing(self) -> bool:
+        """Whether the final averages of the current segment have begun."""
+        return self._closing == self.segment.segment
+
     def leave(self, member: Member, now: float) -> None:
         """Handle a worker's `Bye`. A pipeline has finished when all its workers have left."""
         member.gone = True

@@ -61,6 +61,8 @@ class WorkQueue:
         self._shares = [_Share() for _ in range(pipelines // team)]
         self._open = set(self._shares)  # those that are live and have no end yet
         self._next, self._stop = 0, 0  # the range of batches not yet assigned or reserved
+        self._first = self.end = 0  # the range of the whole segment
+        self._granted = 0  # the batches from this one on have never been granted
         self._returned: list[int] = []  # a heap
         self._least_s = inf  # the shortest typical batch time seen
 
@@ -88,6 +90,7 @@ class WorkQueue:
             return
         self.segment = segment
         self._next, self._stop, self._returned = first, stop, []
+        self._first, self._granted, self.end = first, first, stop
         for share in self._shares:
             share.first_k, share.last_done = share.next_k, None
             share.end = None if share.live else share.next_k
@@ -98,6 +101,15 @@ class WorkQueue:
             for turn, share in enumerate(takers):
                 share.reserved.extend(range(first + turn, stop, len(takers)))
             self._next = stop
+
+    def cut(self, stride: int) -> None:
+        """End the segment after the fewest multiples of `stride` batches, at least one, that cover those granted."""
+        strides = max(1, ceil((self._granted - self._first) / stride))
+        end = self.end = min(self.end, self._first + strides * stride)
+        self._next, self._stop = min(self._next, end), min(self._stop, end)
+        self._returned = sorted(batch_index for batch_index in self._returned if batch_index < end)
+        for share in self._shares:
+            share.reserved = deque(batch_index for batch_index in share.reserved if batch_index < end)
 
     def ask(self, pipeline: int, k: int, now: float) -> int | None:
         """Return the global index of a pipeline's batch `k`, the same for all its stages, or None if its share ends.
@@ -143,6 +155,7 @@ class WorkQueue:
         if batch_index is not None:
             share.batch_indices[share.next_k] = share.in_flight[share.next_k] = batch_index
             share.next_k += 1
+            self._granted = max(self._granted, batch_index + 1)
         return batch_index
 
     def _give(self, share: _Share) -> int | None:

@@ -46,9 +46,9 @@ class CheckpointConfig(Config):
     export: str | None = flag(None, "write the trained weights to FILE as safetensors", metavar="FILE")
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         if isinstance(self.checkpoint_every, str):
             object.__setattr__(self, "checkpoint_every", parse_interval(self.checkpoint_every))
+        super().__post_init__()
         if self.checkpoint_every and self.checkpoint is None:
             raise UserError("--checkpoint-every needs --checkpoint DIR, the directory to save to")
         if self.resume == "" and self.checkpoint is None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import os
 import re
-import signal
 import sys
 import threading
 from types import FrameType
@@ -19,6 +18,7 @@ import torch
 from pipeline.cluster.launcher_client import LauncherClient
 from pipeline.cluster.malloc_tuning import keep_freed_memory
 from pipeline.cluster.pending_connections import raise_file_limit
+from pipeline.cluster.signals import HelperSignals
 from pipeline.core.peers import server
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server.shard_store import ShardStore, serve
@@ -50,8 +50,7 @@ def main() -> None:
     store, event_log = ShardStore(), EventLog.named(f"{name}.i{os.environ.get('HETURUN_INCARNATION', '0')}")
     serve(p2p, store)
     ended = threading.Event()
-    _end_on_signals(p2p, ended)
-    control = LauncherClient.from_environment()
+    control = LauncherClient.from_environment(on_push=_end_on_signals(p2p, ended).on_push)
     if control is not None:
         control.publish(name, p2p.address)
     else:
@@ -68,7 +67,7 @@ def main() -> None:
         control.close()
 
 
-def _end_on_signals(p2p: TcpCommunicator, ended: threading.Event) -> None:
+def _end_on_signals(p2p: TcpCommunicator, ended: threading.Event) -> HelperSignals:
     """Exit on SIGTERM or SIGINT: cleanly if no worker is connected, and otherwise with a failure status."""
 
     def end(number: int, frame: FrameType | None) -> None:
@@ -76,8 +75,7 @@ def _end_on_signals(p2p: TcpCommunicator, ended: threading.Event) -> None:
             os._exit(128 + number)  # threads may be in the middle of anything
         ended.set()
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, end)
+    return HelperSignals(end)
 
 
 if __name__ == "__main__":

@@ -118,6 +118,67 @@ def save(
     return directory / name
 
 
+def prepare(
+    directory: Path,
+    step: int,
+    *,
+    group: dist.ProcessGroup | None,
+    writer: Callable[[], Writer],
+    ask: Callable[[], object],
+    able: bool,
+    on_folder: Callable[[Path, int], None],
+) -> Path | None:
+    """Do the collective part of `save` ahead, so that `write_part` and `commit` need no process group.
+
+    Args:
+        able: whether this rank can write that way.
+        on_folder: called on every rank with the temporary directory and the stage.
+
+    Returns:
+        The checkpoint's temporary directory, or None unless all ranks are `able`. Raises as `save`.
+    """
+    ranks = _WriterGroup(group)
+    with ranks.reporting(f"checkpoint {directory}, step {step}"):
+        if not all(ranks.each(lambda: able)):
+            return None
+        ranks.check_all(ask)
+        folder = Path(ranks.from_first(lambda: str(_begin(directory, step, writer()))))
+
+        def enter() -> None:
+            _check_shared(folder, ranks)
+            on_folder(folder, ranks.rank)
+
+        try:
+            ranks.each(enter)
+        except BaseException:
+            shutil.rmtree(folder, ignore_errors=True)
+            raise
+    return folder
+
+
+def write_part(
+    folder: Path, tensors: Mapping[str, Tensor], stage: int, *, finite: Collection[str]
+) -> dict[str, FileChecksum]:
+    """Write one stage's host tensors without touching a GPU, and return its files' checksums; raises `UserError`."""
+    _check_finite(tensors, finite)
+    return _write_tensors(folder, tensors, stage, per_thread_copy_ahead=0)  # copying ahead opens a CUDA stream
+
+
+def commit(
+    folder: Path,
+    directory: Path,
+    step: int,
+    *,
+    values: Mapping[str, Any],
+    sums: Sequence[Mapping[str, Sequence[int]]],
+    writer: Callable[[], Writer],
+    keep: int,
+) -> Path:
+    """Publish a checkpoint whose parts, with the checksums `sums`, have all been written; raises `UserError`."""
+    _write_manifest(folder, directory, step, values=values, sums=sums, writer=writer())
+    return directory / _publish(folder, directory, step, writer(), keep=keep)
+
+
 def latest(directory: str | Path) -> Path:
     """Return the newest complete checkpoint in a directory; raises `UserError` if there is none."""
     if not Path(directory).is_dir():
@@ -274,13 +335,14 @@ def _check_shared(folder: Path, ranks: _WriterGroup) -> None:
         )
 
 
-def _write_tensors(folder: Path, tensors: Mapping[str, Tensor], stage: int) -> dict[str, FileChecksum]:
+def _write_tensors(folder: Path, tensors: Mapping[str, Tensor], stage: int, **options: Any) -> dict[str, FileChecksum]:
     """Write this stage's tensors and metadata independently of the others; return the checksums of its files."""
     stage_dir = folder / f"stage-{stage}"
     detached = {name: tensor.detach() for name, tensor in tensors.items()}
     try:
         with _quiet():
-            state_dict_saver.save(detached, storage_writer=FileSystemWriter(stage_dir, sync_files=True), no_dist=True)
+            files = FileSystemWriter(stage_dir, sync_files=True, **options)
+            state_dict_saver.save(detached, storage_writer=files, no_dist=True)
         sums = {}
         for path in list(stage_dir.glob("*.distcp")):
             name = dcp_metadata.file_of(stage, path.name)

@@ -146,6 +146,12 @@ def find_replica_checkpoint(checkpoint: Path, pipeline: int) -> Path | None:
     return next((path for path in candidates if head_of(path)._replace(number=0) == shared), None)
 
 
+def unfinished_replica_checkpoints(directory: Path, step: int, writer: Writer) -> list[Path]:
+    """Return the per-replica checkpoints of this step that live pipelines are still writing."""
+    pattern = f"{replica_folder(Path(), '*').name}/.step-{step:08d}.tmp-*"
+    return [path for path in directory.glob(pattern) if not is_abandoned(path.name, writer)]
+
+
 def next_number(directory: Path) -> int:
     """Return the sequence number of the next checkpoint."""
     return 1 + max((head_of(path).number for path in checkpoints(directory)), default=0)

@@ -10,7 +10,7 @@ the mean, and so does a pipeline that has no checkpoint of its own because it wa
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,7 @@ from pipeline.data.epochs import DataPosition
 from pipeline.errors import UserError, attempt
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.protocol import Replicas
+from pipeline.replicas.static import StaticReplicas
 from pipeline.report.training_log import NullTrainingLog, TrainingLog
 from pipeline.settings import Settings
 from pipeline.stage.stage import Stage
@@ -33,6 +34,7 @@ from pipeline.train.checkpointing.resume import (
     find_resume_state,
     migrate_checkpoint_values,
     resume_invariants,
+    starts_afresh,
 )
 from pipeline.train.checkpointing.store import CheckpointStore
 from pipeline.train.output_paths import rescue_weights
@@ -42,6 +44,9 @@ from pipeline.train.user_optimizer import check_same_optimizer, without_optimize
 
 logger = get_logger(__name__)
 rank_zero_logger = get_logger(__name__, rank_zero_only=True)
+
+
+UNAVERAGED = "unaveraged."  # prefix of the tensors of `StaticReplicas.unaveraged`
 
 
 def broadcast_resume_state(settings: Settings, collectives: Collectives, *, samples: int | None) -> ResumeState | None:
@@ -56,8 +61,12 @@ def broadcast_resume_state(settings: Settings, collectives: Collectives, *, samp
     collectives.connect()
     found: Any = None
     if collectives.is_leader and not collectives.joined_late:
-        found = attempt(lambda: find_resume_state(directory, settings, samples=samples).to_values())
-    return ResumeState.from_values(collectives.broadcast_from_zero(found))
+        if starts_afresh(settings):
+            logger.info(f"--resume: {directory} has no checkpoint yet, so this run starts from the beginning")
+        else:
+            found = attempt(lambda: find_resume_state(directory, settings, samples=samples).to_values())
+    found = collectives.broadcast_from_zero(found)
+    return None if found is None else ResumeState.from_values(found)
 
 
 class CheckpointManager:
@@ -68,6 +77,9 @@ class CheckpointManager:
     Args:
         guard: held while the weights change.
         data_position: batches done -> position in the data.
+
+    Attributes:
+        unvalidated: whether a signal interrupted the validation that precedes the checkpoint last loaded or saved.
     """
 
     def __init__(
@@ -91,6 +103,7 @@ class CheckpointManager:
         self._config = transformers_config(task.model, plan.settings)  # likewise
         self._store = CheckpointStore(plan.settings, collectives)
         self._resumed_from: Path | None = None  # set if the checkpoint has as many pipelines as this run
+        self.unvalidated = False
         self._export_failure = ""
         self._rescue_note = ""  # where the weights are, if they are not where they should be
 
@@ -117,6 +130,8 @@ class CheckpointManager:
         from pipeline.train.checkpointing import dcp
 
         values, shapes = migrate_checkpoint_values(dcp.read_values(resume.folder)), dcp.read_shapes(resume.folder)
+        unaveraged = {name: shapes.pop(name) for name in list(shapes) if name.startswith(UNAVERAGED)}
+        self.unvalidated = values.get("unvalidated", False)
         if self._settings.evaluate:  # only the weights have to fit
             values["states"] = without_optimizer(values["states"])
         else:
@@ -127,6 +142,7 @@ class CheckpointManager:
         self._stage.updates = resume.updates - self._stage.skipped_updates
         if values.get("pipelines") == self._world.num_pipelines:
             self._resumed_from = Path(resume.folder)
+            self._load_unaveraged(self._resumed_from, unaveraged)
         self._log.restore(values["journal"])
         report = self._states.load_report(shapes, values["states"])
         self._log.info(f"resumed from {resume.folder} after {resume.updates} updates, {report}")
@@ -136,6 +152,19 @@ class CheckpointManager:
                 f"the checkpoint was written with {before} thread(s) a process, this run has {threads}: they agree up "
                 f"to rounding, not bit for bit; set OMP_NUM_THREADS={before} for that"
             )
+
+    def _load_unaveraged(self, folder: Path, shapes: Mapping[str, torch.Size]) -> None:
+        """Give this replica of a static job the running statistics that it had when the run was interrupted."""
+        from pipeline.train.checkpointing import dcp
+
+        schedule = self._plan.step_schedule
+        trains = not self._settings.evaluate and schedule.start < schedule.total_batches
+        if shapes and trains and isinstance(self._replicas, StaticReplicas):
+            live = {UNAVERAGED + name: tensor for name, tensor in self._stage.model_state().items()}
+            rows = {name: torch.empty(shapes[name], dtype=live[name].dtype) for name in shapes if name in live}
+            if rows:
+                dcp.load(folder, rows)
+                self._replicas.restore_statistics({name.removeprefix(UNAVERAGED): rows[name] for name in rows})
 
     def load_replica_checkpoint(self) -> bool:
         """Load this replica's own state from beside the resumed checkpoint; return whether there was any.
@@ -162,20 +191,39 @@ class CheckpointManager:
 
     # --- saving
 
-    def save(self, batches: int) -> None:
+    def save(self, batches: int, *, stopping: bool = False, unvalidated: bool = False) -> None:
         """Write the per-replica checkpoints, then the shared one, at the sync point after `batches` batches.
 
+        They are written in the background, except at the end of the run and if pipelines are `stopping` on a signal.
         Raises:
             UserError: writing failed, and --checkpoint-errors is stop.
             Fenced: this pipeline was declared lost.
         """
-        self._save_replica(batches)
-        self._save_shared(batches)
+        self._announce(self._store.collect(wait=True))
+        self.unvalidated = unvalidated
+        background = not stopping and batches < self._plan.step_schedule.total_batches
+        self._save_replica(batches, background=background)
+        self._save_shared(batches, background=background, last=stopping)
+
+    def poll(self) -> None:
+        """Report a background write that has finished; this rank alone calls it, and it does not block.
+
+        Raises:
+            UserError: the write has failed, and --checkpoint-errors is stop.
+        """
+        self._announce(self._store.collect(wait=False))
+
+    def _announce(self, saved: Path | None) -> None:
+        control = self._world.control
+        if saved is not None and control is not None and self._world.stage == 0:
+            control.publish("last checkpoint", str(saved))
 
     def save_emergency(self) -> None:
         """Write a checkpoint of one pipeline's progress when the job cannot continue; called by all its stages."""
         batches = None if self._settings.checkpoint is None else self._replicas.emergency_checkpoint_step()
         if batches is not None:
+            self._announce(self._store.collect(wait=True))
+            self.unvalidated = False
             self._save_shared(batches)
 
     def call_epoch_hook(self, batches: int) -> None:
@@ -184,10 +232,10 @@ class CheckpointManager:
         if keep is not None:
             self._run_on_writer(batches, lambda: keep(epochs, self._stage.model_state()))
 
-    def _run_on_writer(self, batches: int, write: Callable[[], None]) -> None:
-        self._replicas.run_on_writer(write, last=batches >= self._plan.step_schedule.total_batches)
+    def _run_on_writer(self, batches: int, write: Callable[[], None], *, last: bool = False) -> None:
+        self._replicas.run_on_writer(write, last=last or batches >= self._plan.step_schedule.total_batches)
 
-    def _save_replica(self, batches: int) -> None:
+    def _save_replica(self, batches: int, *, background: bool) -> None:
         kinds = self._replicas.per_replica_kinds
         if not kinds or self._settings.checkpoint is None:
             return
@@ -200,16 +248,17 @@ class CheckpointManager:
                 values={"states": self._states.values()},
                 group=self._world.pipeline_group(),
                 check_may_write=self._replicas.check_may_write,
+                background=background,
             )
 
-    def _save_shared(self, batches: int) -> None:
+    def _save_shared(self, batches: int, *, background: bool = False, last: bool = False) -> None:
         log_state = self._log.gather_state()
         if self._settings.checkpoint is not None:
-            self._run_on_writer(batches, lambda: self._write_shared(batches, log_state))
+            self._run_on_writer(batches, lambda: self._write_shared(batches, log_state, background), last=last)
             if self._replicas.writer_pipeline != self._world.pipeline:
                 self._store.failure = ""  # another pipeline has written a newer checkpoint, or reports its own failure
 
-    def _write_shared(self, batches: int, log_state: dict[str, Any] | None) -> None:
+    def _write_shared(self, batches: int, log_state: dict[str, Any] | None, background: bool) -> None:
         updates, world = self._plan.step_schedule.updates_after(batches), self._world
         values = {
             "position": self._data_position(batches)._asdict(),
@@ -221,17 +270,19 @@ class CheckpointManager:
             "threads": torch.get_num_threads(),
             "partition": list(self._plan.counts),
             "pipelines": world.num_pipelines,
+            **({"unvalidated": True} if self.unvalidated else {}),
             "journal": self._collectives.from_last_stage(log_state),
         }
+        unaveraged = self._replicas.unaveraged if isinstance(self._replicas, StaticReplicas) else {}
         saved = self._store.save(
             updates,
-            tensors=self._states.tensors(),
+            tensors=self._states.tensors() | {UNAVERAGED + name: rows for name, rows in unaveraged.items()},
             values=values,
             group=world.pipeline_group(),
             check_may_write=self._replicas.check_may_write,
+            background=background,
         )
-        if saved is not None and world.control is not None and world.stage == 0:
-            world.control.publish("last checkpoint", str(saved))
+        self._announce(saved)
 
     # --- at the end of a run
 

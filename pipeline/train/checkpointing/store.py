@@ -3,7 +3,8 @@
                first stage of the lead pipeline          stages of the writer pipeline
 start          takes the lock; refuses another run's
                checkpoints
-sync point                                               check the lock, save; on failure warn and retry next time
+sync point                                               check the lock, save (`background.py`, or at once);
+                                                         on failure warn and retry next time
 end            releases the lock                         raise if the last checkpoint failed
 """
 
@@ -11,21 +12,28 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from importlib import import_module
 from pathlib import Path
 from time import monotonic, sleep
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.core.config.output import CheckpointConfig
 from pipeline.core.log import get_logger
-from pipeline.errors import UserError, attempt
+from pipeline.errors import Preempted, UserError, attempt
 from pipeline.replicas.collectives import Collectives
 from pipeline.train.checkpointing.directory import Writer, checkpoints, find_latest, replica_folder, run_of
 from pipeline.train.checkpointing.lock import DirectoryLock
 
+if TYPE_CHECKING:
+    from pipeline.train.checkpointing.background import BackgroundWrite, CheckpointRequest, Snapshot
+
 logger = get_logger(__name__)
+
+SHARED, REPLICA = "shared", "replica"  # the kinds of checkpoint
+AFTER_FAILURE_S = 2.0  # for a background write to finish when training has failed
 
 
 class CheckpointStore:
@@ -40,6 +48,8 @@ class CheckpointStore:
         self._directory = None if settings.checkpoint is None else Path(settings.checkpoint)
         self._run = ""
         self._lock: DirectoryLock | None = None
+        self._writes: dict[str, BackgroundWrite] = {}  # those of one sync point, in order
+        self._snapshots: dict[str, Snapshot] = {}
         self.failure = ""
 
     @contextmanager
@@ -53,9 +63,11 @@ class CheckpointStore:
         if self._directory is None:
             yield
             return
+        import_module("pipeline.train.checkpointing.background")  # takes a second, which no checkpoint should wait
         if collectives.world.stage != 0:
             self._raise_everywhere(None)
-            yield
+            with self._finishing_writes():
+                yield
             return
         self._lock = DirectoryLock(
             self._directory,
@@ -67,9 +79,10 @@ class CheckpointStore:
         )
         try:
             self._raise_everywhere(attempt(self._claim) if collectives.is_lead_pipeline() else None)
-            yield
-        except BaseException:
-            if collectives.is_elastic:
+            with self._finishing_writes():
+                yield
+        except BaseException as error:
+            if collectives.is_elastic and not (isinstance(error, Preempted) and error.whole_job):
                 self._lock.stop()  # the rest of the job may continue, and keeps the lock
             else:
                 self._lock.release()
@@ -102,36 +115,37 @@ class CheckpointStore:
         values: Mapping[str, Any],
         group: dist.ProcessGroup | None,
         check_may_write: Callable[[], object],
+        background: bool = False,
     ) -> Path | None:
         """Write a checkpoint and return its path, or warn and return None. Called by all stages of one pipeline.
+
+        With `background` it returns None once the state is copied, if memory allows; `collect` gives the outcome.
 
         Raises:
             UserError: writing failed, and --checkpoint-errors is stop.
             Fenced: from `check_may_write`.
         """
-        from pipeline.train.checkpointing import dcp  # slow to import
+        from pipeline.train.checkpointing.background import CheckpointRequest  # slow to import
 
         assert self._directory is not None
+        request = CheckpointRequest(
+            directory=self._directory,
+            step=step,
+            tensors=tensors,
+            values=values,
+            keep=self._settings.keep,
+            group=group,
+            writer=self.writer,
+            ask=check_may_write,
+            finite=[name for name in tensors if name.startswith("model.")],
+        )
         try:
-            saved = dcp.save(
-                self._directory,
-                step,
-                tensors=tensors,
-                values=values,
-                keep=self._settings.keep,
-                group=group,
-                writer=self.writer,
-                ask=check_may_write,
-                finite=[name for name in tensors if name.startswith("model.")],
-            )
+            saved = self._write(SHARED, request, background=background)
         except UserError as error:
-            self.failure = " ".join(str(error).split())
-            if self._settings.checkpoint_errors == "stop":
-                raise
-            if self._collectives.world.stage == 0:
-                logger.warning("WARNING: NO CHECKPOINT: %s; retrying at the next checkpoint, if any", self.failure)
+            self._failed(SHARED, error)
             return None
-        self.failure = ""
+        if saved is not None:
+            self.failure = ""
         return saved
 
     def save_replica(
@@ -142,31 +156,96 @@ class CheckpointStore:
         values: Mapping[str, Any],
         group: dist.ProcessGroup | None,
         check_may_write: Callable[[], object],
+        background: bool = False,
     ) -> None:
         """Write this pipeline's per-replica state. A failure only warns: the replica can resume from the mean.
 
         Raises:
             Fenced: from `check_may_write`.
         """
-        from pipeline.train.checkpointing import dcp
+        from pipeline.train.checkpointing.background import CheckpointRequest
 
         if self._directory is None:
             return
-        world = self._collectives.world
+        request = CheckpointRequest(
+            directory=replica_folder(self._directory, self._collectives.world.pipeline),
+            step=step,
+            tensors=tensors,
+            values=values,
+            keep=self._settings.keep + 1,  # the shared checkpoint that follows may fail
+            group=group,
+            writer=self.writer,
+            ask=check_may_write,
+        )
         try:
-            dcp.save(
-                replica_folder(self._directory, world.pipeline),
-                step,
-                tensors=tensors,
-                values=values,
-                keep=self._settings.keep + 1,  # the shared checkpoint that follows may fail
-                group=group,
-                writer=self.writer,
-                ask=check_may_write,
-            )
+            self._write(REPLICA, request, background=background)
         except UserError as error:
-            if world.stage == 0:
-                logger.warning("WARNING: the per-replica state was not saved: %s", " ".join(str(error).split()))
+            self._failed(REPLICA, error)
+
+    def _write(self, kind: str, request: CheckpointRequest, *, background: bool) -> Path | None:
+        """Start a background write and return None, or else write now and return the checkpoint."""
+        from pipeline.train.checkpointing.background import BackgroundWrite, Snapshot
+
+        assert kind not in self._writes, "the snapshot is still being written"
+        world, before = self._collectives.world, next(iter(self._writes.values()), None)
+        if background:
+            snapshot = self._snapshots.setdefault(kind, Snapshot())
+            write = BackgroundWrite.start(
+                request, snapshot, after=before, workers=world.local_size, timeout_s=world.timeout_s
+            )
+            if write is not None:
+                self._writes[kind] = write
+                return None
+        if before is not None:
+            before.wait()
+        return request.save()
+
+    def collect(self, *, wait: bool) -> Path | None:
+        """Handle the background writes that have finished, or `wait` for all; return a new shared checkpoint.
+
+        Raises:
+            UserError: on the first stage: writing failed, and --checkpoint-errors is stop.
+        """
+        saved = None
+        for kind, write in list(self._writes.items()):
+            if not write.wait(None if wait else 0.0):
+                break
+            del self._writes[kind]
+            if isinstance(write.error, UserError):
+                self._failed(kind, write.error)
+            elif write.error is not None:
+                raise write.error
+            elif kind == SHARED and write.saved is not None:
+                saved, self.failure = write.saved, ""
+        return saved
+
+    def _failed(self, kind: str, error: UserError) -> None:
+        why, warns = " ".join(str(error).split()), self._collectives.world.stage == 0
+        if kind == REPLICA:
+            if warns:
+                logger.warning("WARNING: the per-replica state was not saved: %s", why)
+            return
+        self.failure = why
+        if self._settings.checkpoint_errors == "stop":
+            raise error
+        if warns:
+            logger.warning("WARNING: NO CHECKPOINT: %s; retrying at the next checkpoint, if any", why)
+
+    @contextmanager
+    def _finishing_writes(self) -> Iterator[None]:
+        """After the body, give the background writes a moment, and keep the rest from being published."""
+        patience_s = AFTER_FAILURE_S
+        try:
+            yield
+        except KeyboardInterrupt:
+            patience_s = 0.0
+            raise
+        finally:
+            deadline = monotonic() + patience_s
+            for write in self._writes.values():
+                write.wait(max(0.0, deadline - monotonic()))
+                write.cancel()
+            self._snapshots.clear()
 
     def writer(self) -> Writer:
         """Return this pipeline's identity as a writer; raises `UserError` if another job holds the lock."""

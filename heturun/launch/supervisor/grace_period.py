@@ -1,0 +1,80 @@
+"""The launcher's part in a pre-emption: pass the signal to the workers, and give them time to save.
+
+    a worker starts training with --checkpoint     agents and helpers are told to sit out SIGTERM and SIGUSR1
+    the launcher gets such a signal                the workers are asked to save; repeats are ignored
+    they have saved, one has failed, or time is up the job is stopped as on any signal
+
+The request travels over the control connections, because mpirun kills its ranks a second after it passes on SIGTERM.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+
+from heturun.launch.events import Exited, JobEvent, Published, Signalled
+from heturun.launch.supervisor.control_server import ControlServer
+from pipeline.cluster.signals import HOLD, PREEMPT, PREEMPTED, PREEMPTION_SIGNALS, SAVES, SIGNALLED
+
+
+class GracePeriod:
+    """Tracks which workers save on a signal, and how far a pre-emption has come.
+
+    Attributes:
+        number: the signal on which the whole job is stopping; None if there is none.
+        deadline: the end of the grace period, once it has begun.
+        finished: whether the workers have stopped training, and are exiting by themselves.
+    """
+
+    def __init__(self, control: ControlServer, note: Callable[[str], object]) -> None:
+        self._control, self._note = control, note
+        self._grace_s: dict[int, float] = {}  # by rank, of the workers that would save
+        self.number: int | None = None
+        self.deadline: float | None = None
+        self.finished = False
+
+    def absorbs(self, number: int, now: float, *, stopping: bool) -> bool:
+        """Return whether a signal starts the grace period or falls into it, rather than ending the job at once."""
+        if self.number is not None:
+            return number != signal.SIGINT
+        if stopping or number not in PREEMPTION_SIGNALS or not self._grace_s:
+            return False
+        grace_s = max(self._grace_s.values())
+        self.number, self.deadline = number, now + grace_s
+        self._control.announce(self._request(number, whole_job=True))
+        self._note(f"{signal.Signals(number).name}: saving a checkpoint, for at most {grace_s:g} s")
+        return True
+
+    def observe(self, event: JobEvent) -> None:
+        """Follow what the workers and their agents report."""
+        if isinstance(event, Exited):
+            self._grace_s.pop(event.rank, None)
+        elif not isinstance(event, Published):
+            return
+        elif event.key == SAVES and event.value:
+            if not self._grace_s:
+                self._control.announce({"type": HOLD, "on": True})
+            self._grace_s[event.rank] = float(event.value)
+            if self.number is not None:  # it was not listening yet
+                self._control.push(event.rank, self._request(self.number, whole_job=True))
+        elif event.key == SAVES:
+            self._grace_s.pop(event.rank, None)
+            if not self._grace_s:
+                self._control.announce({"type": HOLD, "on": False})
+                self.finished = self.number is not None
+        elif event.key == SIGNALLED and event.rank in self._grace_s:
+            self._control.push(event.rank, self._request(int(event.value), whole_job=False))
+        elif event.key == PREEMPTED:
+            self.number, self.finished = self.number or int(event.value), True
+
+    def verdict(self, now: float) -> Signalled | None:
+        """Return the signal that ends the job, once there is nothing more to wait for."""
+        if self.number is None:
+            return None
+        if not self.finished and (self.deadline is None or now < self.deadline):
+            return None
+        return Signalled(self.number)
+
+    @staticmethod
+    def _request(number: int, *, whole_job: bool) -> dict[str, object]:
+        return {"type": PREEMPT, "signal": int(number), "whole_job": whole_job}

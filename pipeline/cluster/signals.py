@@ -1,0 +1,264 @@
+"""Catch the signals by which a scheduler pre-empts a job, so that it can save first. Does not import torch.
+
+    SIGTERM, SIGUSR1 ─────────┬──► SignalWatch.number ──► the job drains, saves and raises Preempted
+    heturun's PREEMPT message ┘            └──► the process exits when the grace period ends
+
+Schedulers signal every process of a job, often twice. So repeats change nothing, and the processes that the workers
+need stay: forked data loaders, and the coordinator and the servers (`HelperSignals`).
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import select
+import signal
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from math import inf
+from time import monotonic
+from types import FrameType
+from typing import Any
+
+from pipeline.cluster.channel import ControlMessage
+from pipeline.cluster.launcher_client import ACK_S, LauncherClient
+from pipeline.errors import Preempted
+
+PREEMPTION_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
+AFTER_FAILURE_S = 1.0  # the rest of the grace period once a peer has failed
+SAVES_VARIABLE = "HETURUN_SAVES"  # set for a helper that a worker starts: the job saves on a signal
+
+# Keys that are published to the launcher.
+SAVES = "saves on a signal"  # the rank's grace period in seconds; "" once it has finished training
+PREEMPTED = "preempted"  # the signal on which the whole job has stopped
+SIGNALLED = "signalled"  # the signal that the rank's agent has received
+
+# Types of the launcher's messages.
+HOLD = "hold"  # to agents and helpers: whether ("on") to sit out these signals
+PREEMPT = "preempt"  # save and stop as on the signal "signal"; "whole_job" tells whether all pipelines do
+END = "end"  # exit now, although the SIGTERM that follows would be caught
+
+
+class SignalWatch:
+    """Whether this process has been asked to save and stop. One that is never installed reports no signal.
+
+    Attributes:
+        number: the first signal that arrived; 0 if none has.
+        whole_job: whether the request is for all pipelines, rather than for this process's.
+    """
+
+    def __init__(self, grace_s: float = 0.0, control: LauncherClient | None = None) -> None:
+        self.number, self.whole_job = 0, False
+        self._grace_s, self._control = grace_s, control
+        self._signalled_at = self._failed_at = inf
+        self._training = self._closed = False
+        self._wake: Callable[[], object] = lambda: None
+        self._handlers: dict[int, Any] = {}  # those that were replaced
+        self._wakeup_fd: int | None = None  # likewise
+
+    def begin_training(self) -> None:
+        """Grant a signal the grace period from now on. Until then it ends the process, which has nothing to save."""
+        self._training = True
+        self.publish(SAVES, f"{self._grace_s:g}")
+
+    def request(self, number: int, *, whole_job: bool = False) -> None:
+        """Ask the job to save and stop. It takes no lock, so a signal handler or any thread may call it."""
+        self.whole_job = self.whole_job or whole_job
+        if not self.number:
+            self._signalled_at, self.number = monotonic(), number
+            self._wake()
+
+    def peer_failed(self) -> None:
+        """Cut the grace period short, since no checkpoint can be written any more."""
+        self._failed_at = min(self._failed_at, monotonic())
+        self._wake()
+
+    def publish(self, key: str, value: str, *, confirm: bool = False) -> None:
+        """Tell the launcher, if there is one; with `confirm`, wait until it knows."""
+        if self._control is not None:
+            with suppress(ConnectionError, TimeoutError):  # without the launcher, the agent ends this process
+                self._control.publish(key, value)
+                if confirm:
+                    self._control.lookup(key, timeout_s=ACK_S)
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Catch the signals and the launcher's requests in the body, then restore the earlier handlers.
+
+        Python runs a handler only between two bytecodes of the main thread, which may be blocked in a collective. So a
+        thread learns of the signal from the wake-up descriptor, and keeps the deadline.
+        """
+        reader, writer = socket.socketpair()
+        writer.setblocking(False)
+        self._wake = lambda: _write(writer.fileno(), b"\0")
+        thread = threading.Thread(target=self._keep_deadline, args=(reader,), name="grace period", daemon=True)
+        with reader, writer, ExitStack() as undo:
+            thread.start()
+            undo.callback(self._close, thread)
+            if self._control is not None:
+                undo.callback(setattr, self._control, "on_push", self._control.on_push)
+                self._control.on_push = self._on_push
+            if threading.current_thread() is threading.main_thread():  # no other thread may set handlers
+                undo.callback(self.restore_handlers)
+                self._wakeup_fd = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+                for number in PREEMPTION_SIGNALS:
+                    if signal.getsignal(number) not in (signal.SIG_IGN, None):  # None: it could not be restored
+                        self._handlers[number] = signal.signal(number, lambda number, frame: self.request(number))
+            yield
+
+    def restore_handlers(self) -> None:
+        """Put back the signal handlers and the wake-up descriptor that `installed` replaced."""
+        for number, handler in self._handlers.items():
+            signal.signal(number, handler)
+        if self._wakeup_fd is not None:
+            signal.set_wakeup_fd(self._wakeup_fd)
+
+    def _close(self, thread: threading.Thread) -> None:
+        self._closed = True
+        self._wake()
+        thread.join()
+        self._wake = lambda: None
+
+    def _on_push(self, message: ControlMessage) -> None:
+        if message.get("type") == PREEMPT:
+            self.request(int(message["signal"]), whole_job=bool(message["whole_job"]))
+        elif _is_end(message):
+            os._exit(128 + (self.number or signal.SIGTERM))
+
+    def _keep_deadline(self, reader: socket.socket) -> None:
+        while not self._closed:
+            deadline, why = self._deadline()
+            left_s = deadline - monotonic()
+            if left_s <= 0:
+                _write(2, f"{signal.Signals(self.number).name}: ending without a new checkpoint: {why}\n".encode())
+                os._exit(128 + self.number)
+            if select.select([reader], [], [], None if left_s == inf else left_s)[0]:
+                for number in reader.recv(64):
+                    if number in self._handlers:
+                        self.request(number)
+                    elif number and self._wakeup_fd is not None:  # an event loop of the user waits for it
+                        _write(self._wakeup_fd, bytes([number]))
+
+    def _deadline(self) -> tuple[float, str]:
+        """Return when this process must exit, and why."""
+        if not self.number:
+            return inf, ""
+        if not self._training:
+            return self._signalled_at, "training has not begun"
+        return min(
+            (self._signalled_at + self._grace_s, f"it was not written within --grace {self._grace_s:g}"),
+            (max(self._signalled_at, self._failed_at) + AFTER_FAILURE_S, "another rank has failed"),
+        )
+
+
+_watches: list[SignalWatch] = []  # those that are installed
+_forks_shielded: list[bool] = []  # not empty once the fork hook is registered
+
+
+def current_watch() -> SignalWatch:
+    """Return this process's installed watch, or one that never reports a signal."""
+    return _watches[-1] if _watches else SignalWatch()
+
+
+def helper_environment() -> dict[str, str]:
+    """Return the variables for a coordinator or server that this process starts."""
+    return {SAVES_VARIABLE: "1"} if _watches else {}
+
+
+@contextmanager
+def saving_on_signals(grace_s: float, control: object) -> Iterator[None]:
+    """Install a `SignalWatch` for the body, which trains with checkpoints.
+
+    Args:
+        control: the connection to the launcher, if any.
+
+    Raises:
+        Preempted: the body has stopped on a signal, or has finished after one.
+    """
+    watch = SignalWatch(grace_s, control if isinstance(control, LauncherClient) else None)
+    if not _forks_shielded:
+        _forks_shielded.append(True)
+        os.register_at_fork(after_in_child=_shield_fork)
+    _watches.append(watch)
+    try:
+        with watch.installed():
+            yield
+        if watch.number:
+            raise Preempted(watch.number, whole_job=watch.whole_job)
+        watch.publish(SAVES, "")
+    except Preempted as stop:
+        atexit.register(_ignore_repeats)
+        if stop.whole_job:
+            watch.publish(PREEMPTED, str(stop.number), confirm=True)
+        raise
+    finally:
+        _watches.remove(watch)
+
+
+def _ignore_repeats() -> None:
+    """Keep a repeated signal from changing the exit status while the interpreter shuts down."""
+    for number in PREEMPTION_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
+
+
+def _shield_fork() -> None:
+    """Make a process forked during training, such as a data loader, heed these signals only from its parent.
+
+    It cannot simply ignore them, because multiprocessing ends its children with SIGTERM and then waits for them.
+    """
+    if not _watches:
+        return
+    _watches[-1].restore_handlers()
+    _watches[:] = [SignalWatch()]  # its own forks inherit the blocked signals, and so need this hook as well
+    if hasattr(signal, "sigwaitinfo"):  # macOS does not tell the sender
+        signal.pthread_sigmask(signal.SIG_BLOCK, PREEMPTION_SIGNALS)
+        threading.Thread(target=_exit_on_parents_signal, name="signals", daemon=True).start()
+
+
+def _exit_on_parents_signal() -> None:
+    while True:
+        received = signal.sigwaitinfo(PREEMPTION_SIGNALS)
+        if received.si_signo == signal.SIGTERM and received.si_pid in (os.getppid(), os.getpid()):
+            os._exit(0)  # as torch's data loaders do
+
+
+class HelperSignals:
+    """The signal handlers of a coordinator or server, which stays as long as the workers may need it to save.
+
+    Args:
+        end: the handler that ends the process.
+    """
+
+    def __init__(self, end: Callable[[int, FrameType | None], None]) -> None:
+        self._end = end
+        self._held = SAVES_VARIABLE in os.environ
+        self._ending = self._deferred = False
+        for number in (*PREEMPTION_SIGNALS, signal.SIGINT):
+            signal.signal(number, self._handle)
+
+    def on_push(self, message: ControlMessage) -> None:
+        """Follow the launcher's messages; others are ignored."""
+        if message.get("type") == HOLD:
+            self._held = bool(message["on"])
+        elif _is_end(message):
+            self._ending = True
+            if self._deferred:  # the agent's SIGTERM may have overtaken this message
+                os.kill(os.getpid(), signal.SIGTERM)
+
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        self._deferred = True
+        if number == signal.SIGINT or self._ending or not self._held:
+            self._end(number, frame)
+
+
+def _is_end(message: ControlMessage) -> bool:
+    """Return whether the launcher ends this process, rather than an earlier incarnation of its rank."""
+    mine = int(os.environ.get("HETURUN_INCARNATION", "0"))
+    return message.get("type") == END and message.get("incarnation", mine) == mine
+
+
+def _write(descriptor: int, data: bytes) -> None:
+    with suppress(OSError):  # it is full or closed, so nobody waits for more
+        os.write(descriptor, data)

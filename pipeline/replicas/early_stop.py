@@ -1,0 +1,133 @@
+"""End a segment of a static job early, at an update that all ranks agree on, without slowing down its steps.
+
+    training thread     ... asks for batch 7, 8, 9 ──── waits ──── 10, 11: yes; 12: the segment has ended
+    this thread         "nobody wants to stop" ... "one does" ── freeze: 9 here, 11 at most elsewhere ── stop at 12
+
+Ranks read their programs ahead by different amounts, so the stop lies behind the last batch that any has been promised.
+The threads use a process group of their own, and so agree even while a training thread waits for another rank.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from time import sleep
+
+import torch
+import torch.distributed as dist
+
+from pipeline.cluster.signals import SignalWatch
+from pipeline.errors import PeerLost, Preempted
+
+ROUND_S = 0.2  # between two rounds
+POLL_S = 0.005
+
+
+class BatchGate:
+    """A `BatchIndexSource` whose end another thread can move forward. As in any static job, batch k has index k."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()  # held while the ranks agree on the end
+        self._promised = 0  # the batches below this one will be trained
+        self._broken = ""
+        self._cut_at = 0  # it may lie in the next segment, which other ranks have begun already
+        self.stop = 0
+
+    def begin(self, first: int, stop: int) -> None:
+        """Start a segment with the batches [first, stop), of which at least one will be trained."""
+        with self._lock:
+            self._promised, self.stop = first + 1, min(stop, self._cut_at) if self._cut_at > first else stop
+
+    def batch_index(self, k: int) -> int | None:
+        if k < self._promised:
+            return k
+        with self._lock:
+            if self._broken:
+                raise PeerLost(self._broken)
+            if k >= self.stop:
+                return None
+            self._promised = k + 1
+            return k
+
+    def cut(self, agree: Callable[[int], int]) -> None:
+        """End the segment at `agree(batches promised here)`, unless it ends before that anyway."""
+        with self._lock:
+            try:
+                self._cut_at = agree(self._promised)
+                self.stop = min(self.stop, self._cut_at)
+            except RuntimeError as error:  # other ranks may know the end, so this one must not train on
+                self._broken = f"agreeing on a checkpoint: another rank went away ({' '.join(str(error).split())})"
+                raise
+
+
+class EarlyStop:
+    """The thread that cuts the current segment short when any rank is signalled or a timed checkpoint is due.
+
+    Args:
+        group: all ranks of the job, for this thread alone; None if there is only one.
+        due: whether this rank wants a checkpoint now.
+        end_of_update: a number of batches -> the least number, not below it, that ends an update.
+
+    Attributes:
+        signalled: whether any rank of the job has been signalled.
+    """
+
+    def __init__(
+        self,
+        gate: BatchGate,
+        group: dist.ProcessGroup | None,
+        *,
+        watch: SignalWatch,
+        due: Callable[[], bool],
+        end_of_update: Callable[[int], int],
+    ) -> None:
+        self._gate, self._group, self._watch, self._due = gate, group, watch, due
+        self._end_of_update = end_of_update
+        self._finished, self._abandoned = threading.Event(), threading.Event()
+        self.signalled = False
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Run the thread during the body. Collective: unless the body fails, the threads of all ranks end together."""
+        thread = threading.Thread(target=self._run, name="early stop", daemon=True)
+        thread.start()
+        try:
+            yield
+        except BaseException as error:
+            if not isinstance(error, Preempted):
+                self._abandoned.set()
+            raise
+        finally:
+            self._finished.set()
+            thread.join()
+            self._group = None  # a group that outlives the job can abort Python at exit
+
+    def _run(self) -> None:
+        try:
+            while True:
+                finished = self._finished.wait(ROUND_S)
+                signalled, due, running = self._maximum([self._watch.number, self._due(), not finished])
+                self.signalled = bool(signalled)
+                if not running:
+                    return
+                if signalled or due:
+                    self._gate.cut(lambda promised: self._end_of_update(self._maximum([promised])[0]))
+        except RuntimeError:  # the training thread meets the lost rank itself, and names it
+            self._watch.peer_failed()
+
+    def _maximum(self, values: Sequence[int]) -> list[int]:
+        """Return each value's maximum over the ranks. It polls, since a thread blocked in Gloo could not be ended."""
+        tensor = torch.tensor([int(value) for value in values], dtype=torch.int64, device="cpu")
+        if self._group is not None:
+            self._check_not_abandoned()
+            work = dist.all_reduce(tensor, dist.ReduceOp.MAX, group=self._group, async_op=True)
+            while not work.is_completed():
+                self._check_not_abandoned()
+                sleep(POLL_S)
+            work.wait()
+        return [int(value) for value in tensor.tolist()]
+
+    def _check_not_abandoned(self) -> None:
+        if self._abandoned.is_set():
+            raise PeerLost("this rank has failed")

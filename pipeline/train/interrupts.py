@@ -1,0 +1,176 @@
+"""Checkpoints that the step schedule does not foresee: after a signal, and by the clock.
+
+    a signal, or the time is up ──► the segment is cut short ──► at its sync point all ranks vote ──► save
+                                                                                                       │
+    nobody was signalled: train on          some pipelines of an elastic job: they leave          else: all stop
+
+A static job cuts a segment with `pipeline.replicas.early_stop`, an elastic job asks the coordinator to.
+"""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from math import inf
+from time import monotonic
+from typing import NamedTuple
+
+from pipeline.cluster.json_collectives import gather_values
+from pipeline.cluster.signals import current_watch
+from pipeline.core.log import STDOUT, get_logger
+from pipeline.errors import Preempted
+from pipeline.replicas.collectives import Collectives
+from pipeline.replicas.early_stop import ROUND_S, EarlyStop
+from pipeline.replicas.elastic import ElasticReplicas
+from pipeline.replicas.protocol import Replicas
+from pipeline.replicas.static import StaticReplicas
+from pipeline.train.plan import RunPlan
+
+logger = get_logger(__name__)
+
+# Keys of the votes, which are summed over the ranks.
+SIGNAL, LEAVES, WHOLE_JOB, UNVALIDATED = "signal ", "leaves ", "whole job", "unvalidated"
+
+
+class Decision(NamedTuple):
+    """What the job does at a sync point.
+
+    Attributes:
+        number: the signal that a rank has received; 0 if none has.
+        leaving: the pipelines that were signalled.
+        whole_job: whether all pipelines stop.
+        unvalidated: whether a validation was given up because of the signal.
+    """
+
+    number: int = 0
+    leaving: frozenset[int] = frozenset()
+    whole_job: bool = False
+    unvalidated: bool = False
+
+
+def decide(votes: Mapping[str, float], *, live: int, min_replicas: int) -> Decision:
+    """Count the votes of `live` pipelines.
+
+    >>> votes = {"signal 15": 1.0, "leaves 2": 1.0}
+    >>> decide(votes, live=3, min_replicas=2).whole_job, decide(votes, live=3, min_replicas=3).whole_job
+    (False, True)
+    """
+    numbers, leaving = (
+        frozenset(int(key.removeprefix(kind)) for key in votes if key.startswith(kind)) for kind in (SIGNAL, LEAVES)
+    )
+    whole_job = bool(numbers) and (WHOLE_JOB in votes or live - len(leaving) < min_replicas)
+    return Decision(min(numbers, default=0), leaving, whole_job, UNVALIDATED in votes)
+
+
+class Interrupts:
+    """One rank's part in unscheduled checkpoints. Without --checkpoint it does nothing."""
+
+    def __init__(self, plan: RunPlan, collectives: Collectives, replicas: Replicas) -> None:
+        self._settings, self._step_schedule = plan.settings, plan.step_schedule
+        self._collectives, self._world, self._replicas = collectives, collectives.world, replicas
+        self.enabled = plan.settings.checkpoint is not None
+        self._watch = current_watch()
+        self._early_stop: EarlyStop | None = None
+        self._due_at = inf
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Cut segments short during the body, which trains. Collective."""
+        if not self.enabled:
+            yield
+            return
+        self.restart_clock()
+        with self._cutting():
+            self._watch.begin_training()
+            yield
+
+    def restart_clock(self) -> None:
+        """Count the time to the next timed checkpoint from now."""
+        self._due_at = monotonic() + (self._settings.checkpoint_interval_s or inf)
+
+    def _due(self) -> bool:
+        """Return whether a timed checkpoint is due; only the clock of the first live rank counts."""
+        return monotonic() >= self._due_at and self._world.stage == 0 and self._collectives.is_logging_rank()
+
+    def _cutting(self) -> AbstractContextManager[None]:
+        world, replicas, schedule = self._world, self._replicas, self._step_schedule
+        if isinstance(replicas, ElasticReplicas):
+            return self._asking_coordinator(replicas)
+        if not isinstance(replicas, StaticReplicas):
+            return nullcontext()
+        self._early_stop = EarlyStop(
+            replicas.gate,
+            world.group(range(world.size)) if world.size > 1 else None,
+            watch=self._watch,
+            due=self._due,
+            end_of_update=lambda batches: schedule.batch_after(schedule.updates_after(batches)),
+        )
+        return self._early_stop.running()
+
+    @contextmanager
+    def _asking_coordinator(self, replicas: ElasticReplicas) -> Iterator[None]:
+        """Repeat the request while it holds, since it may reach the coordinator between two segments."""
+        finished = threading.Event()
+
+        def ask() -> None:
+            while not finished.wait(ROUND_S):
+                if self._watch.number or self._due():
+                    replicas.request_sync_point()
+
+        thread = threading.Thread(target=ask, name="early stop", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            finished.set()
+            thread.join()
+
+    def pipeline_is_signalled(self) -> bool:
+        """Return whether any stage of this pipeline knows of a signal; called by all of them."""
+        known = bool(self._watch.number) or (self._early_stop is not None and self._early_stop.signalled)
+        world = self._world
+        with world.waiting("validation", [world.rank_of(world.pipeline, stage) for stage in range(world.num_stages)]):
+            return any(gather_values(known, world.pipeline_group()))
+
+    def vote(self, *, live: int, validated: bool) -> Decision:
+        """Agree with all ranks of the `live` pipelines on what follows this sync point."""
+        if not self.enabled:
+            return Decision()
+        self._due_at = inf  # a checkpoint follows, and restarts the clock
+        unvalidated = {} if validated else {UNVALIDATED: 1.0}
+        mine = {**self._signal_votes(), **unvalidated}
+        if isinstance(self._replicas, ElasticReplicas):
+            votes = self._replicas.vote(mine) or unvalidated  # without an answer, only what all stages know counts
+        else:
+            votes = self._collectives.sum_over_all(mine)
+        return decide(votes, live=live, min_replicas=self._settings.min_replicas or 1)
+
+    def _signal_votes(self) -> dict[str, float]:
+        world, watch, team = self._world, self._watch, self._settings.team
+        if not watch.number:
+            return {}
+        first = world.pipeline - world.pipeline % team  # a team trains, and leaves, together
+        keys = [f"{SIGNAL}{watch.number}", *(f"{LEAVES}{each}" for each in range(first, first + team))]
+        if watch.whole_job or world.identity.threads or not self._collectives.is_elastic:
+            keys.append(WHOLE_JOB)
+        return dict.fromkeys(keys, 1.0)
+
+    def act(self, decision: Decision, *, updates: int) -> None:
+        """Carry out a decision after the checkpoint.
+
+        Raises:
+            Preempted: this pipeline stops.
+        """
+        world = self._world
+        if not decision.whole_job and world.pipeline not in decision.leaving:
+            return
+        number = self._watch.number or decision.number
+        if world.stage == 0 and (not decision.whole_job or self._collectives.is_logging_rank()):
+            who = "the job stops" if decision.whole_job else f"pipeline {world.pipeline} leaves the job"
+            logger.warning(f"{signal.Signals(number).name}: {who} after {updates} updates", extra=STDOUT)
+        if not decision.whole_job:
+            assert isinstance(self._replicas, ElasticReplicas)
+            self._replicas.leave()
+        raise Preempted(number, whole_job=decision.whole_job)

@@ -1,0 +1,183 @@
+"""Checkpoints after a signal, by the clock and in the background, and the bare --resume, in one process."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from pipeline.cluster import signals
+from pipeline.coordination.state.work_queue import WorkQueue
+from pipeline.data.epochs import Segments, StepSchedule
+from pipeline.errors import Preempted, UserError
+from pipeline.replicas.early_stop import BatchGate
+from pipeline.settings import Settings
+from pipeline.stage.stage import Stage
+from pipeline.train.checkpointing import background, dcp
+from pipeline.train.checkpointing.directory import checkpoints
+from tests.helpers.tiny_task import run_here
+
+WAIT_S = 30.0
+
+
+@pytest.fixture
+def users_handler(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., None]]:
+    def handler(*_: object) -> None:
+        raise AssertionError("training catches the signal")
+
+    monkeypatch.setattr(signals, "_ignore_repeats", lambda: None)
+    before = signal.signal(signal.SIGUSR1, handler)
+    yield handler
+    signal.signal(signal.SIGUSR1, before)
+
+
+def before_call(patch: pytest.MonkeyPatch, owner: Any, name: str, act: Callable[[int], object]) -> None:
+    """Call `act` with the number of the call, from 1, before every call of a function."""
+    original, calls = getattr(owner, name), []
+
+    def wrapper(*args: Any, **keywords: Any) -> Any:
+        calls.append(None)
+        act(len(calls))
+        return original(*args, **keywords)
+
+    patch.setattr(owner, name, wrapper)
+
+
+def signal_at(call: int) -> Callable[[int], None]:
+    def act(number: int) -> None:
+        if number == call:
+            os.kill(os.getpid(), signal.SIGUSR1)
+            os.kill(os.getpid(), signal.SIGUSR1)
+        if number >= call:
+            time.sleep(0.02)  # so that the run is not over before the signal is seen
+
+    return act
+
+
+def same_weights(one: Path, other: Path) -> bool:
+    first, second = (dcp.read_weights(dcp.latest(folder)) for folder in (one, other))
+    return all(torch.equal(first[name], second[name]) for name in first)
+
+
+def validations(folder: Path) -> list[Any]:
+    return list(json.loads((folder / "out" / "summary.json").read_text())["validations"])
+
+
+@pytest.mark.parametrize("during", ["update", "evaluate"])
+def test_a_signalled_run_saves_restores_the_handler_and_resumes_bit_for_bit(
+    tmp_path: Path, users_handler: Callable[..., None], during: str
+) -> None:
+    task = {"train_size": 8 * 120, "val_size": 8 * 20, "batchnorm": True, "dropout": 0.1}
+    options: dict[str, Any] = {"task": task, "resume": "", "accumulate": 2}
+    run_here(tmp_path / "whole", checkpoint=str(tmp_path / "one"), **options)
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(Preempted) as stop:
+        before_call(patch, Stage, during, signal_at(3))
+        run_here(tmp_path / "parts", checkpoint=str(tmp_path / "two"), **options)
+    assert stop.value.code == 128 + signal.SIGUSR1
+    assert signal.getsignal(signal.SIGUSR1) is users_handler and signal.set_wakeup_fd(-1) == -1
+    values = dcp.read_values(dcp.latest(tmp_path / "two"))
+    assert 3 <= values["updates"] < 60 if during == "update" else values["updates"] == 60 and values["unvalidated"]
+    run_here(tmp_path / "parts", checkpoint=str(tmp_path / "two"), **options)
+    assert same_weights(tmp_path / "one", tmp_path / "two")
+    assert validations(tmp_path / "parts") == validations(tmp_path / "whole")
+
+
+def test_timed_checkpoints_do_not_change_the_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    options: dict[str, Any] = {"task": {"train_size": 8 * 40}, "epochs": 1, "keep": 100}
+    run_here(tmp_path, checkpoint=str(tmp_path / "plain"), **options)
+    before_call(monkeypatch, Stage, "update", lambda number: time.sleep(0.02))
+    run_here(tmp_path, checkpoint=str(tmp_path / "timed"), checkpoint_every="0.01s", **options)
+    assert len(checkpoints(tmp_path / "timed")) > len(checkpoints(tmp_path / "plain")) == 1
+    assert same_weights(tmp_path / "plain", tmp_path / "timed")
+
+
+def test_training_continues_while_a_snapshot_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    options: dict[str, Any] = {"checkpoint_every": 2, "max_steps": 4}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(background, "has_memory_for", lambda *_, **__: False)
+        before_call(patch, dcp, "write_part", lambda number: pytest.fail("there is no memory for a snapshot"))
+        run_here(tmp_path, checkpoint=str(tmp_path / "at once"), **options)
+    trained_on, seen = threading.Event(), []
+
+    def at_update(number: int) -> None:
+        if number == 4:
+            seen.append(dcp.find_latest(tmp_path / "behind"))
+            trained_on.set()
+
+    before_call(monkeypatch, dcp, "write_part", lambda number: seen.append(trained_on.wait(WAIT_S)))
+    before_call(monkeypatch, Stage, "update", at_update)
+    run_here(tmp_path, checkpoint=str(tmp_path / "behind"), **options)
+    assert seen == [None, True]
+    assert same_weights(tmp_path / "at once" / "step-00000002", tmp_path / "behind" / "step-00000002")
+    names = [sorted(os.listdir(tmp_path / folder / "step-00000002")) for folder in ("at once", "behind")]
+    assert names[0] == names[1]
+
+
+def test_a_failed_background_write_stops_the_run_if_asked_to(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(number: int) -> None:
+        raise UserError("stage 0 cannot write: the disk is full")
+
+    before_call(monkeypatch, dcp, "write_part", fail)
+    with pytest.raises(UserError, match="step 2: stage 0 cannot write: the disk is full"):
+        run_here(tmp_path, checkpoint=str(tmp_path / "ck"), checkpoint_every=2, checkpoint_errors="stop")
+    assert os.listdir(tmp_path / "ck") == []
+
+
+def test_only_a_bare_resume_starts_afresh(tmp_path: Path) -> None:
+    folder = str(tmp_path / "ck")
+    for strict in ({"resume": folder}, {"resume": "", "evaluate": True}):
+        with pytest.raises(UserError, match="there is no"):
+            run_here(tmp_path, checkpoint=folder, **strict)
+    run_here(tmp_path, checkpoint=folder, resume="", max_steps=2)
+    assert dcp.latest(folder).name == "step-00000002"
+
+
+def test_checkpoint_every_takes_steps_or_a_time() -> None:
+    settings = [Settings(checkpoint="ck", checkpoint_every=given) for given in (7, "7", "15m", "1.5h")]
+    found = [(each.checkpoint_steps, each.checkpoint_interval_s) for each in settings]
+    assert found == [(7, None), (7, None), (0, 900.0), (0, 5400.0)]
+    for wrong in ("0s", "soon", "-5m", "1.5", "-1"):
+        with pytest.raises(UserError, match=f"--checkpoint-every {wrong}: expected"):
+            Settings(checkpoint="ck", checkpoint_every=wrong)
+
+
+def test_a_cut_in_the_next_segment_reaches_a_rank_that_has_not_begun_it() -> None:
+    gate = BatchGate()
+    gate.begin(0, 2)
+    assert [gate.batch_index(k) for k in range(3)] == [0, 1, None]
+    gate.cut(lambda promised: max(promised, 4))
+    assert gate.stop == 2
+    gate.begin(2, 10)
+    assert [gate.batch_index(k) for k in range(2, 5)] == [2, 3, None]
+    gate.begin(4, 10)
+    assert gate.stop == 10
+
+
+@pytest.mark.parametrize("even", [False, True])
+def test_a_cut_segment_has_exactly_the_batches_up_to_a_multiple_of_the_stride(even: bool) -> None:
+    queue = WorkQueue(2, even=even)
+    queue.begin(0, 10, 100)
+    given = [queue.ask(0, k, 0.0) for k in range(3)]
+    queue.cut(4)
+    for pipeline in (1, 0):
+        while (batch_index := queue.ask(pipeline, queue.next_k(pipeline), 0.0)) is not None:
+            given.append(batch_index)
+    assert queue.end == (18 if even else 14) and sorted(given) == list(range(10, queue.end))
+
+
+def test_a_rank_that_has_missed_cuts_gets_the_same_segments_from_the_next_one_on() -> None:
+    schedule = StepSchedule(batches_per_epoch=10, epochs=2, checkpoint_every=0)
+    present, absent = (Segments(step_schedule=schedule, pipelines=1, global_batches_per_epoch=10) for _ in range(2))
+    for segment, batches in ((0, 3), (1, 5), (3, 12)):
+        present.end_early(segment, batches)
+    absent.end_early(3, 12)
+    assert present.sync_points == (3, 5, 10, 12, 20) and all(map(present.checkpoints, range(5)))
+    assert absent.batch_indices(4) == present.batch_indices(4) == (12, 20) and len(absent.sync_points) == 5
