@@ -4,6 +4,8 @@
 # make test-unit    run the tests that start no Python process
 # make test         run those and the integration tests
 # make test-all     also run the long tests, such as a minute of random faults under each synchroniser
+# make test-floor   install the lowest declared version of every dependency on the lowest Python, in .venv-floor; run the
+#                   unit tests and a job of each kind there
 # make test-gpu     compare training jobs on this machine's GPUs with its CPUs, then run bench/gpu.py; writes
 #                   out/gpu-report.md. GPU_ARGS=--quick runs fewer jobs, GPU_ARGS=--help lists the options
 # make check        check formatting, lint and types
@@ -14,10 +16,11 @@
 # make references   run shortened README commands of five other systems (half an hour; resumes if interrupted).
 #                   DATA=DIR gives other inputs, REFERENCES='zoo mxnet/top-k' selects commands
 # make bench        run the benchmarks of docs/benchmarks.md
-# make clean        remove .venv and caches; keeps runs/, out/ and checkpoints/
+# make clean        remove .venv, .venv-floor and caches; keeps runs/, out/ and checkpoints/
 #
 # PYTHON=python3.12   the interpreter for .venv
 # VENV=DIR            another location for .venv
+# FLOOR_PYTHON=PATH   the Python 3.10 for test-floor; FLOOR_VENV=DIR is another location for .venv-floor
 # TRAIN_ARGS='...'    replaces the arguments of train_resnet.py
 # TEST_ARGS='-k mpi'  further arguments for pytest
 # TESTS_AT_ONCE=N     the number of pytest workers (3; for test-unit 2)
@@ -29,11 +32,22 @@ TRAIN_ARGS ?= --dataset digits --model resnet8 --image-size 8 --placement 2x2 --
     --batch-size 32 --learning-rate 0.05 --lr-schedule cosine --epochs 8
 TEST_ARGS ?=
 FORK_SERVER ?= --fork-server
+FLOOR_PYTHON ?= python3.10
+FLOOR_VENV ?= .venv-floor
+FLOOR_JOBS := $(addprefix tests/integration/, \
+    test_jobs.py::test_two_pipelines_of_two_stages_equal_one_process_with_the_double_batch \
+    test_jobs.py::test_transports_agree_bit_for_bit \
+    test_jobs.py::test_a_checkpoint_of_four_stages_resumes_with_two \
+    test_elastic.py::test_every_sample_is_seen_once_an_epoch_and_the_loss_falls \
+    test_elastic.py::test_all_workers_as_threads_of_one_process \
+    test_parameter_server_jobs.py::test_synchronous_servers_are_an_all_reduce \
+    test_parameter_server_jobs.py::test_under_torchrun_rank_0_starts_a_server \
+    test_pods.py)
 
 STAMP := $(VENV)/.installed
 export PATH := $(abspath $(VENV))/bin:$(PATH)
 
-.PHONY: train test-unit test test-all test-gpu check tables search compare references bench clean env bytecode host
+.PHONY: train test-unit test test-all test-floor test-gpu check tables search compare references bench clean env bytecode host
 .DELETE_ON_ERROR:
 
 train: bytecode
@@ -49,6 +63,15 @@ test: bytecode host
 test-all: export HETURUN_THOROUGH = 1
 test-all: export HETURUN_CHAOS_S ?= 60
 test-all: test
+
+test-floor: export PATH := $(abspath $(FLOOR_VENV))/bin:$(PATH)
+test-floor:
+	@test -x $(FLOOR_VENV)/bin/python3 || $(FLOOR_PYTHON) -m venv $(FLOOR_VENV) || \
+	    { echo "make: $(FLOOR_PYTHON) cannot create a virtual environment; set FLOOR_PYTHON to a Python 3.10" >&2; exit 1; }
+	$(FLOOR_VENV)/bin/python3 tests/floors.py > $(FLOOR_VENV)/floors.txt
+	$(FLOOR_VENV)/bin/python3 -m pip install --disable-pip-version-check --progress-bar off -c $(FLOOR_VENV)/floors.txt -e '.[dev]'
+	$(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) -m 'not integration' $(TEST_ARGS)
+	HETURUN_THOROUGH=1 $(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) $(FLOOR_JOBS)
 
 test-gpu: env
 	@python3 -m tests.gpu_report $(GPU_ARGS)
@@ -115,5 +138,5 @@ host:
 clean:
 	@test ! -e $(VENV) || test -f $(VENV)/pyvenv.cfg || \
 	    { echo "make: VENV=$(VENV) is not a virtual environment and was not removed; remove it by hand" >&2; exit 1; }
-	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) .venv-floor build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -4,13 +4,14 @@ name: heturun
 channels: [conda-forge]
 dependencies:
   - python >=3.10
+  - python <3.12  # the version that the tests run on; conda would take the newest, for which torch may have no wheel yet
   - pip
   - pip:
       - "torch>=2.9"
       - "numpy>=1.26"
       - "numba>=0.60"
       - "torchvision>=0.24"
-      - "transformers>=5.0"
+      - "transformers>=5.2"
       - "tokenizers>=0.22.1"
       - "regex>=2023.5.2"
       - "safetensors>=0.4.3"

@@ -166,16 +166,16 @@ def admit(sock: socket.socket, key: bytes) -> bytes | None:
     return None
 
 
-def listen(*, local_only: bool) -> socket.socket:
-    """Listen on a free port: on the loopback interface only, or on all addresses (including IPv6, if enabled)."""
+def listen(*, local_only: bool, port: int = 0) -> socket.socket:
+    """Listen on `port` or a free one: on the loopback interface only, or on all addresses (with IPv6, if enabled)."""
     if local_only:
-        return socket.create_server(("127.0.0.1", 0), backlog=1024)
+        return socket.create_server(("127.0.0.1", port), backlog=1024)
     if socket.has_dualstack_ipv6():
         try:
-            return socket.create_server(("::", 0), family=socket.AF_INET6, dualstack_ipv6=True, backlog=1024)
+            return socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True, backlog=1024)
         except OSError:
             pass  # IPv6 is compiled in but switched off
-    return socket.create_server(("0.0.0.0", 0), backlog=1024)
+    return socket.create_server(("0.0.0.0", port), backlog=1024)
 
 
 def join_address(host: str, port: int) -> str:

@@ -127,6 +127,7 @@ def _from_torchrun(environment: Mapping[str, str], hostname: str) -> RankInfo:
     rank, size = _number(environment, "RANK"), _number(environment, "WORLD_SIZE")
     address = environment["MASTER_ADDR"]
     local_size = size if address in _LOOPBACK else 1
+    layout = environment.get("HETURUN_PLACEMENT")  # in a pod of --print k8s, whose GPUs are numbered anew
     return _checked(
         RankInfo(
             launcher="torchrun",
@@ -135,6 +136,7 @@ def _from_torchrun(environment: Mapping[str, str], hostname: str) -> RankInfo:
             local_rank=_number(environment, "LOCAL_RANK", default=rank if local_size == size else 0),
             local_size=_number(environment, "LOCAL_WORLD_SIZE", default=local_size),
             host=hostname,
+            placement=Placement.from_json(layout) if layout else None,
             store_address=(address, _number(environment, "MASTER_PORT", default=29500)),
             external_store=environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True",
         )

@@ -159,6 +159,8 @@ class MicrobatchFeed:
                 batch_sampler=self._keys,
                 collate_fn=_as_arrays if by_pipe else _unchanged,
                 num_workers=self._workers,
+                # Classes from a plugin file cannot be pickled for forkserver, the default from Python 3.14, or spawn.
+                multiprocessing_context="fork" if self._workers else None,
                 persistent_workers=self._workers > 0,
                 pin_memory=self._pin_memory,
                 timeout=self._timeout_s if self._workers else 0.0,

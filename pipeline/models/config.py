@@ -48,7 +48,7 @@ class ModelConfig(Config):
     init: str | None = flag(
         None,
         "initial weights: safetensors, a torch state dict, MXNet .params, a save_pretrained directory, or a model ID "
-        "on the Hugging Face Hub",
+        "on the Hugging Face Hub, as OWNER/MODEL[@REVISION]",
         metavar="FILE",
     )
     init_partial: bool = flag(False, "with --init, reinitialise heads that have another size or task")

@@ -13,6 +13,8 @@ import pytest
 import yaml
 from setuptools import find_packages
 
+from tests.floors import floors
+
 ROOT = Path(__file__).resolve().parents[2]
 
 try:
@@ -39,6 +41,12 @@ def test_conda_users_get_the_same_dependencies_as_pip_users() -> None:
         map(same, [*wanted["dependencies"], *wanted["optional-dependencies"]["dev"]])
     )
     assert same(conda[0]) == same("python" + wanted["requires-python"]) and "pip" in conda
+
+
+def test_the_floor_pins_every_dependency_to_its_lower_bound() -> None:
+    pinned = floors((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    declared = [same(entry).partition(";")[0] for entry in project()["project"]["dependencies"]]
+    assert [entry for entry in declared if entry.replace(">=", "==") not in pinned] == []
 
 
 def test_only_heturun_and_pipeline_are_installed() -> None:

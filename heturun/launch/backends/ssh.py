@@ -18,7 +18,9 @@ ALIVE_S = 10
 
 
 def write_config(path: Path, nodes: Sequence[Node], *, identity: Path | None, lost_s: int = 0) -> None:
-    """Write the ssh configuration for `nodes`. ssh uses the first value it finds, so ours precede the user's.
+    """Write the ssh configuration for `nodes`.
+
+    ssh uses the first value it finds, so what the job needs precedes the user's files, and defaults follow them.
 
     `lost_s`: seconds after which an unresponsive host is disconnected; at least 30.
     """
@@ -28,15 +30,16 @@ def write_config(path: Path, nodes: Sequence[Node], *, identity: Path | None, lo
     )
     lines += [
         "Host *",
-        f"  UserKnownHostsFile {known}",
         "  BatchMode yes",
+        "  RemoteCommand none",  # ssh refuses to run our command beside one of the user's
+        "  RequestTTY no",  # a terminal would echo the job's key
         f"  ServerAliveInterval {ALIVE_S}",
         f"  ServerAliveCountMax {max(3, lost_s // ALIVE_S)}",
     ]
     if identity is not None:
         lines += [f"  IdentityFile {_quoted(identity.absolute())}", "  IdentitiesOnly yes"]
     lines += ["  Include ~/.ssh/config", "  Include /etc/ssh/ssh_config"]
-    lines += ["Match all", "  StrictHostKeyChecking accept-new", "  ConnectTimeout 20"]
+    lines += ["Match all", f"  UserKnownHostsFile {known}", "  StrictHostKeyChecking accept-new", "  ConnectTimeout 20"]
     path.write_text("\n".join(lines) + "\n")
     path.chmod(0o600)
 

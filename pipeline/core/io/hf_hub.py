@@ -2,45 +2,62 @@
 
 >>> is_hub_model_id("google-bert/bert-base-uncased"), is_hub_model_id("weights/resnet18.pth")
 (True, False)
->>> is_hub_model_id("/data/bert")
-False
+>>> is_hub_model_id("/data/bert"), is_hub_model_id("google-bert/bert-base-uncased@86b5e09")
+(False, True)
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from pipeline.errors import UserError
 
-_NAME = re.compile(r"[A-Za-z0-9][\w.-]*/[A-Za-z0-9][\w.-]*")  # OWNER/MODEL
+_PART = r"[A-Za-z0-9][\w.-]*"
+_NAME = re.compile(rf"{_PART}/{_PART}(@{_PART}(/{_PART})*)?")  # OWNER/MODEL[@REVISION]
 _FILES = (".safetensors", ".pth", ".pt", ".bin", ".params", ".txt")  # suffixes of a mistyped path
 
 
 def is_hub_model_id(given: str | Path) -> bool:
-    """Return whether `given` has the form OWNER/MODEL and is not an existing local path."""
+    """Return whether `given` has the form OWNER/MODEL[@REVISION] and is not an existing local path."""
     text = str(given)
     return _NAME.fullmatch(text) is not None and not text.endswith(_FILES) and not Path(text).exists()
+
+
+def missing_owner_hint(given: str | Path) -> str:
+    """Return the end of an error message if `given` is no path and could be a model's name without its owner."""
+    if not is_hub_model_id(f"owner/{given}") or Path(given).exists():
+        return ""
+    return "; a model on huggingface.co needs its owner, as in google-bert/bert-base-uncased"
 
 
 def fetch(name: str | Path, files: Sequence[str], *, option: str) -> Path:
     """Download the matching files of a model unless they are cached, and return their local directory.
 
     Args:
-        files: file names or glob patterns.
+        name: OWNER/MODEL, optionally with @ and a branch, tag or commit.
+        files: file names or glob patterns; the last is the one without which a cached copy is of no use.
         option: the option that gave `name`, for error messages.
 
     Raises:
-        UserError: the model does not exist or is gated, or the Hub cannot be reached.
+        UserError: the model or revision does not exist, the model is gated, or the Hub cannot be reached.
     """
     from huggingface_hub import snapshot_download
-    from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError
+    from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError, RevisionNotFoundError
     from huggingface_hub.utils.tqdm import disable_progress_bars
 
     disable_progress_bars()  # each rank would draw its own
+    model, _, revision = str(name).partition("@")
+    pinned: dict[str, Any] = {"revision": revision} if revision else {}
     try:
-        return Path(snapshot_download(str(name), allow_patterns=list(files)))
+        return Path(snapshot_download(model, allow_patterns=list(files), **pinned))
+    except RevisionNotFoundError:
+        raise UserError(
+            f"{option} {name}: {model} has no revision {revision or 'main'}; give a branch, tag or commit after @"
+        ) from None
     except GatedRepoError:
         raise UserError(
             f"{option} {name}: the model is gated and needs a login; accept its terms on huggingface.co, "
@@ -48,7 +65,11 @@ def fetch(name: str | Path, files: Sequence[str], *, option: str) -> Path:
         ) from None
     except (RepositoryNotFoundError, HFValidationError):
         raise UserError(f"{option} {name}: neither a path here nor a model on huggingface.co") from None
-    except OSError as error:
+    except Exception as error:  # the hub lets through the errors of its HTTP and Xet clients, which vary by version
+        with suppress(OSError):
+            cached = Path(snapshot_download(model, allow_patterns=list(files), local_files_only=True, **pinned))
+            if any(cached.glob(files[-1])):  # an interrupted download leaves the directory, and the small files
+                return cached
         why = (str(error).strip().splitlines() or [type(error).__name__])[0].removeprefix("Got: ")
         raise UserError(
             f"{option} {name}: no such path here, and huggingface.co did not send it ({why[:160]}); where a host "

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, trainers
 
-from pipeline.core.io.hf_hub import fetch, is_hub_model_id
+from pipeline.core.io.hf_hub import fetch, is_hub_model_id, missing_owner_hint
 from pipeline.core.io.text_files import open_text
 from pipeline.core.limits import quoted
 from pipeline.errors import UserError
@@ -36,7 +36,7 @@ def read_tokens(path: Path) -> list[str]:
         with open_text(path, remedy=remedy) as lines:
             tokens = [line.rstrip(" \t\n") or line.rstrip("\n") for line in lines]
     except UserError as error:
-        raise UserError(f"{unreadable}: {str(error).removeprefix(f'{path}: ')}") from error
+        raise UserError(f"{unreadable}: {str(error).removeprefix(f'{path}: ')}{missing_owner_hint(path)}") from error
     while tokens and not tokens[-1].strip(" \t"):
         tokens.pop()
     if not tokens:

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from pipeline.core.io.hf_hub import fetch, is_hub_model_id
+from pipeline.core.io.hf_hub import fetch, is_hub_model_id, missing_owner_hint
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel
@@ -74,7 +74,9 @@ def open_source(path: str | Path, config: Mapping[str, Any] | None = None) -> So
     try:
         source = _open_folder(path, config or {}) if path.is_dir() else _open_file(path)
     except OSError as error:
-        raise UserError(f"--init {path}: cannot be read ({error.strerror or error})") from None
+        raise UserError(
+            f"--init {path}: cannot be read ({error.strerror or error}){missing_owner_hint(path)}"
+        ) from None
     if not source.shapes:
         raise UserError(f"--init {path}: there are no tensors in it; give a state dict or safetensors")
     return source
@@ -82,8 +84,19 @@ def open_source(path: str | Path, config: Mapping[str, Any] | None = None) -> So
 
 def _download(name: str) -> Path:
     """Download a model from the hub and return its directory; only old ones have no safetensors."""
-    folder = fetch(name, ["config.json", "model*.safetensors*"], option="--init")
-    return folder if any(folder.glob("model*")) else fetch(name, ["config.json", "pytorch_model*"], option="--init")
+    failure = None
+    for stem, suffix in (("model", "safetensors"), ("pytorch_model", "bin")):
+        whole = [f"{stem}.{suffix}", f"{stem}.{suffix}.index.json"]  # not variants such as model.fp16.safetensors
+        try:
+            folder = fetch(name, ["config.json", f"{stem}-*-of-*.{suffix}", f"{stem}.{suffix}*"], option="--init")
+        except UserError as error:  # without the hub, the cache may still have the other format
+            failure = failure or error
+            continue
+        if any((folder / file).is_file() for file in whole):
+            return folder
+    raise failure or UserError(
+        f"--init {name}: it has neither model.safetensors nor pytorch_model.bin; download its weights and give the file"
+    )
 
 
 def _open_folder(path: Path, config: Mapping[str, Any]) -> Source:

@@ -405,3 +405,17 @@ def test_a_last_microbatch_of_one_is_left_out_where_the_model_needs_two(
     assert plan.shortest >= 2
     seen = {index for epoch in range(30) for batch in epoch_of(plan, epoch) for index in batch}
     assert seen == set(range(size)), "different ones each time"
+
+
+@pytest.mark.integration
+def test_workers_read_a_class_that_cannot_be_pickled_whatever_the_default_start_method() -> None:
+    class Local(Numbers):
+        pass
+
+    plan, before = TrainSampler(size=8, batch_size=4), multiprocessing.get_start_method(allow_none=True)
+    multiprocessing.set_start_method("spawn", force=True)
+    try:
+        received = list(MicrobatchFeed(Local(8), plan, start_microbatch=0, stop_microbatch=2, workers=1))
+    finally:
+        multiprocessing.set_start_method(before, force=True)
+    assert [keys_in(tensors) for _, tensors in received] == [plan.keys(0), plan.keys(1)]

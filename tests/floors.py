@@ -1,0 +1,24 @@
+"""Print pip constraints that pin every dependency in pyproject.toml to its lower bound, for `make test-floor`."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+PYPROJECT = Path(__file__).resolve().parents[1] / "pyproject.toml"
+
+
+def floors(pyproject: str) -> list[str]:
+    """Return NAME==VERSION for each NAME>=VERSION. Python 3.10 has no tomllib."""
+    return list(dict.fromkeys(f"{name}=={low}" for name, low in re.findall(r'"([\w.-]+)>=([\d.]+)', pyproject)))
+
+
+if __name__ == "__main__":
+    text = PYPROJECT.read_text(encoding="utf-8")
+    (lowest,) = re.findall(r'requires-python = ">=([\d.]+)"', text)
+    if lowest != (running := "{}.{}".format(*sys.version_info)):
+        sys.exit(
+            f"this is Python {running}, but the lowest declared is {lowest}; set FLOOR_PYTHON and a new FLOOR_VENV"
+        )
+    print("\n".join(floors(text)))

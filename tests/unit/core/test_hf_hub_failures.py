@@ -1,0 +1,125 @@
+"""The real Hub client against a local stand-in: revisions, variants, broken downloads and a refusing proxy."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import huggingface_hub
+import pytest
+import torch
+from safetensors.torch import save
+
+from pipeline.datasets.nlp.wordpiece import read_vocabulary
+from pipeline.errors import UserError
+from pipeline.train.checkpointing.pretrained import open_source
+
+
+def weights(value: float) -> bytes:
+    return save({"weight": torch.full((3,), value)})
+
+
+class Hub(ThreadingHTTPServer):
+    """Serves the model some/model; `revisions` maps a branch to its files."""
+
+    revisions: dict[str, dict[str, bytes]]
+    client_options: dict[str, Any]
+    breaks_off = False
+
+
+class Handler(BaseHTTPRequestHandler):
+    server: Hub
+
+    def do_GET(self) -> None:
+        path = self.path.partition("?")[0].removeprefix("/api/models").removeprefix("/some/model")
+        kind, revision, name = [*path.split("/")[1:], "", "", ""][:3]
+        commits = {hashlib.sha1(branch.encode()).hexdigest(): branch for branch in self.server.revisions}
+        commit = next((each for each, branch in commits.items() if (revision or "main") in (each, branch)), None)
+        if commit is None:
+            return self._send(404, b"{}", {"X-Error-Code": "RevisionNotFound"})
+        files = {"config.json": b"{}", **self.server.revisions[commits[commit]]}
+        tags = {each: hashlib.sha1(data).hexdigest() for each, data in files.items()}
+        if kind == "resolve":
+            broken = self.server.breaks_off and name != "config.json"
+            return self._send(200, files[name], {"X-Repo-Commit": commit, "ETag": tags[name]}, broken=broken)
+        tree = [{"type": "file", "path": each, "size": len(files[each]), "oid": tags[each]} for each in files]
+        info = {"id": "some/model", "sha": commit, "siblings": [{"rfilename": each} for each in files]}
+        return self._send(200, json.dumps(tree if kind == "tree" else info).encode(), {})
+
+    do_HEAD = do_GET
+
+    def do_CONNECT(self) -> None:
+        self._send(403, b"", {})
+
+    def _send(self, status: int, body: bytes, headers: dict[str, str], *, broken: bool = False) -> None:
+        self.send_response(status)
+        for name, value in {**headers, "Content-Length": str(len(body))}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        if self.command == "GET" and not broken:
+            self.wfile.write(body)
+
+    def log_message(self, *_: Any) -> None:
+        pass
+
+
+@pytest.fixture
+def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
+    with Hub(("127.0.0.1", 0), Handler) as server:
+        server.revisions = {"main": {"model.safetensors": weights(1.0)}, "v1": {"model.safetensors": weights(2.0)}}
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        address = f"http://127.0.0.1:{server.server_port}"
+        download = huggingface_hub.snapshot_download
+        local = {"endpoint": address, "cache_dir": tmp_path, "token": False}
+        monkeypatch.setattr("huggingface_hub.snapshot_download", lambda name, **more: download(name, **local, **more))
+        monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+        monkeypatch.setattr("time.sleep", lambda _: None)  # between the client's retries
+        server.client_options = local
+        yield server
+        server.shutdown()
+    huggingface_hub.close_session()
+
+
+def first_weight(name: str) -> float:
+    return float(open_source(name).read("weight")[0])
+
+
+def test_a_revision_can_be_pinned(hub: Hub) -> None:
+    assert (first_weight("some/model"), first_weight("some/model@v1")) == (1.0, 2.0)
+    with pytest.raises(UserError, match=r"^--init some/model@v9: some/model has no revision v9; give a branch"):
+        open_source("some/model@v9")
+
+
+def test_a_variant_of_the_safetensors_does_not_hide_the_state_dict(hub: Hub) -> None:
+    torch.save({"weight": torch.full((3,), 5.0)}, file := io.BytesIO())
+    hub.revisions["main"] = {"model.fp16.safetensors": weights(1.0), "pytorch_model.bin": file.getvalue()}
+    assert first_weight("some/model") == 5.0
+
+
+def test_a_download_that_breaks_off_is_one_line(hub: Hub) -> None:
+    hub.breaks_off = True
+    with pytest.raises(UserError, match=r"^--init some/model: .* did not send it .* give its directory$"):
+        open_source("some/model")
+
+
+def test_behind_a_refusing_proxy_the_cache_serves(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert first_weight("some/model") == 1.0
+    monkeypatch.setenv("https_proxy", hub.client_options["endpoint"])
+    monkeypatch.setenv("no_proxy", "")
+    hub.client_options["endpoint"] = hub.client_options["endpoint"].replace("http:", "https:")
+    huggingface_hub.close_session()
+    assert first_weight("some/model") == 1.0
+    with pytest.raises(UserError, match=r"did not send it \(403 Forbidden\)"):
+        open_source("some/model@v1")
+
+
+def test_a_name_without_an_owner_is_explained() -> None:
+    for read in (open_source, read_vocabulary):
+        with pytest.raises(UserError, match=r"needs its owner, as in google-bert/bert-base-uncased$"):
+            read(Path("bert-base-uncased"))
