@@ -8,7 +8,7 @@ FAULTS is JSON that maps a pipeline to the point at which its last stage is kill
     giving       when a replica that joins during training asks for its state
     saving       once its part of the run's last checkpoint is written
     exporting    when it is about to export the weights
-    standing     not killed but stopped (SIGSTOP), once its part of its first checkpoint is written
+    standing     not killed but stopped (SIGSTOP), when it asks whether it may write its first checkpoint
 """
 
 from __future__ import annotations
@@ -64,10 +64,10 @@ class FaultInjector:
                 die()
             return average(self_, mine)
 
-        def validating(self_: Trainer, **more: Any) -> None:
+        def validating(self_: Trainer, **more: Any) -> Any:
             if self.hits(self_.world, "validation"):
                 die()
-            validate(self_, **more)
+            return validate(self_, **more)
 
         def giving(self_: Any) -> Any:
             if self.hits(self._trainer.world, "giving") and self._trainer.samples:

@@ -49,7 +49,7 @@ def test_a_job_begins_without_a_pipeline_that_dies_before_it_has_said_hello(tmp_
 def test_a_job_that_has_lost_all_replicas_says_so_and_names_the_last_checkpoint(tmp_path: Path) -> None:
     options = {"checkpoint": str(tmp_path / "ck"), "checkpoint_every": 20, "local_sgd": True}
     with tiny_job(tmp_path, pipelines=2, epoch_s=LONG_S, **options) as job:
-        job.wait_for_updates(40, within_s=PATIENCE_S)
+        job.wait_for_updates(41, within_s=PATIENCE_S)  # the second checkpoint has waited for the first
         job.kill(0)
         job.kill(1)
         assert job.finish(within_s=PATIENCE_S) != 0

@@ -40,10 +40,11 @@ def stopped_after(job: Any) -> int:
     return int(updates)
 
 
-def test_a_job_whose_every_process_is_signalled_twice_resumes_bit_for_bit(tmp_path: Path) -> None:
+@pytest.mark.parametrize("resumes", [False, pytest.param(True, marks=thorough)])
+def test_a_job_whose_every_process_is_signalled_twice_resumes_bit_for_bit(tmp_path: Path, resumes: bool) -> None:
     def run(name: str, **more: Any) -> Any:
-        options = {"stages": 2, "pipelines": 2, "pipeline": "1f1b", "microbatches": 2, "accumulate": 2, "workers": 1}
-        options |= {"checkpoint": str(tmp_path / name / "ck"), "resume": "", "disp_batches": 2}
+        options = {"stages": 2, "pipelines": 1 + resumes, "pipeline": "1f1b", "microbatches": 2, "accumulate": 2}
+        options |= {"checkpoint": str(tmp_path / name / "ck"), "resume": "", "disp_batches": 2, "workers": 1}
         (tmp_path / name).mkdir(exist_ok=True)
         return tiny_job(tmp_path / name, epoch_s=LONG_S, **options, **more)
 
@@ -56,6 +57,8 @@ def test_a_job_whose_every_process_is_signalled_twice_resumes_bit_for_bit(tmp_pa
         updates = stopped_after(job)
     assert updates_in(tmp_path / "interrupted" / "ck") == updates > 0
     assert not (tmp_path / "interrupted" / "ck" / ".lock").exists()
+    if not resumes:
+        return
     for name, more in (("interrupted", {"checkpoint_every": "0.1s"}), ("whole", {})):
         with run(name, max_steps=updates + 15, **more) as job:
             assert job.finish(within_s=PATIENCE_S) == 0, job.text()

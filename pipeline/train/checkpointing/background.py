@@ -35,6 +35,7 @@ from pipeline.train.checkpointing import dcp
 from pipeline.train.checkpointing.directory import Writer, unfinished_replica_checkpoints
 
 POLL_S = 0.05
+REPLICAS_S = 10.0  # for the other pipelines' own checkpoints, which began earlier and are smaller
 MEMORY_SHARE = 0.5  # of the host's free memory that the snapshots may take
 
 
@@ -192,11 +193,13 @@ class BackgroundWrite:
 
     def _commit(self, values: Mapping[str, Any]) -> Path | None:
         request, folder, stages = self._request, self._folder, range(self._stages)
-        if not self._until(lambda: not any(_writing(folder, stage).exists() for stage in stages)):
+        if not self._until(lambda: not any(_writing(folder, stage).exists() for stage in stages), self._timeout_s):
             raise UserError(f"another stage has not written its part within {self._timeout_s:g} s")
         sums = [_read_result(folder, stage) for stage in stages]
         # A resume should find the per-replica checkpoints of this step, but can do without those of a stuck pipeline.
-        self._until(lambda: not unfinished_replica_checkpoints(request.directory, request.step, request.writer()))
+        self._until(
+            lambda: not unfinished_replica_checkpoints(request.directory, request.step, request.writer()), REPLICAS_S
+        )
         if self._cancelled.is_set() or self._is_fenced():
             return None
         return dcp.commit(
@@ -209,8 +212,8 @@ class BackgroundWrite:
             return self._stage == 0 and self._request.writer().generation != self._generation
         return False
 
-    def _until(self, done: Callable[[], bool]) -> bool:
-        deadline = monotonic() + self._timeout_s
+    def _until(self, done: Callable[[], bool], within_s: float) -> bool:
+        deadline = monotonic() + within_s
         while not self._cancelled.is_set():  # after that, asking for the writer would take the lock again
             if done():
                 return True

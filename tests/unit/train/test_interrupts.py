@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import torch
 
+import heturun
 from pipeline.cluster import signals
 from pipeline.coordination.state.work_queue import WorkQueue
 from pipeline.data.epochs import Segments, StepSchedule
@@ -23,7 +24,7 @@ from pipeline.settings import Settings
 from pipeline.stage.stage import Stage
 from pipeline.train.checkpointing import background, dcp
 from pipeline.train.checkpointing.directory import checkpoints
-from tests.helpers.tiny_task import run_here
+from tests.helpers.tiny_task import run_here, without_plots
 
 WAIT_S = 30.0
 
@@ -88,6 +89,19 @@ def test_a_signalled_run_saves_restores_the_handler_and_resumes_bit_for_bit(
     run_here(tmp_path / "parts", checkpoint=str(tmp_path / "two"), **options)
     assert same_weights(tmp_path / "one", tmp_path / "two")
     assert validations(tmp_path / "parts") == validations(tmp_path / "whole")
+
+
+def test_fit_saves_on_a_signal_and_restores_the_handler(
+    tmp_path: Path, users_handler: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Tanh(), torch.nn.Linear(4, 3))
+    data = torch.utils.data.TensorDataset(torch.randn(800, 4), torch.arange(800) % 3)
+    folders: dict[str, Any] = {name: str(tmp_path / name) for name in ("checkpoint", "out", "runs")}
+    before_call(monkeypatch, Stage, "update", signal_at(3))
+    with without_plots(), pytest.raises(SystemExit) as stop:
+        heturun.fit(model, data, batch_size=4, epochs=1, **folders)
+    assert stop.value.code == 128 + signal.SIGUSR1 and signal.getsignal(signal.SIGUSR1) is users_handler
+    assert 3 <= dcp.read_values(dcp.latest(folders["checkpoint"]))["updates"] < 200
 
 
 def test_timed_checkpoints_do_not_change_the_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
