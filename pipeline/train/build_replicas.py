@@ -115,7 +115,7 @@ def make_sync_components(
             guard=guard,
             on_distance=on_consensus_distance,
             on_rejoin=on_rejoin,
-            uneven=uneven,
+            uneven=uneven or plan.settings.unequal_batches,
         )
     assert isinstance(collectives, StaticCollectives)
     return SyncComponents(StaticReplicas(collectives, stage, sampler, segments, late=stage.late_gradient_names))
