@@ -1,0 +1,324 @@
+"""A user's optimiser and scheduler objects, and `--optimizer FILE.py:NAME`, against a plain PyTorch loop."""
+
+from __future__ import annotations
+
+import copy
+import json
+from dataclasses import replace
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn, optim
+from torch.optim import lr_scheduler as schedulers
+
+import heturun
+from pipeline.api.options import resolve_options
+from pipeline.api.task import make_task
+from pipeline.errors import UserError
+from pipeline.stage.optim.user import UserOptimizer
+from pipeline.train import trainer
+from tests.conftest import thorough
+from tests.helpers.threaded_jobs import train_in_threads
+from tests.helpers.tiny_task import without_plots
+
+pytestmark = pytest.mark.filterwarnings("error:.*lr_scheduler.step.*", "error:.*has been overridden.*")
+
+UPDATES = 6  # an epoch is one batch, so that the order of the samples does not matter
+GENERATOR = torch.Generator().manual_seed(0)
+X, Y = torch.randn(8, 4, generator=GENERATOR), torch.randint(4, (8,), generator=GENERATOR)
+DATA = list(zip(X, Y, strict=True))
+
+
+class Net(nn.Module):
+    """Four layers; the first and the last share their weight, and one bias is frozen."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(1)
+        self.layers = nn.ModuleList(nn.Linear(4, 4) for _ in range(4))
+        self.layers[3].weight = self.layers[0].weight
+        self.layers[1].bias.requires_grad_(False)
+
+    def forward(self, x):
+        for layer in self.layers:
+            x = torch.tanh(layer(x))
+        return x
+
+
+def groups(model):
+    """Return two groups, of which the first stage holds only the first; `layers.2.bias` is in neither."""
+    first, second, third, last = model.layers
+    return [
+        {"params": [last.weight, first.bias, second.weight, second.bias]},
+        {"params": [third.weight, last.bias], "lr": 0.003, "weight_decay": 0.1},
+    ]
+
+
+class HandWritten(optim.Optimizer):
+    """Has state of every kind: an int, a list, a float64 tensor and a count in the group; assigns to `.data`."""
+
+    def __init__(self, params, lr=0.05, weight_decay=0.0):
+        super().__init__(params, {"lr": lr, "weight_decay": weight_decay})
+
+    def step(self, closure=None):
+        for group in self.param_groups:
+            group["count"] = group.get("count", 0) + 1
+            for p in (p for p in group["params"] if p.grad is not None):
+                old = self.state[p] or {"step": 0, "last": [p.grad * 0], "sum": p.grad.double() * 0}
+                new = {"step": old["step"] + 1, "last": [p.grad.clone()], "sum": old["sum"] + p.grad}
+                direction = (new["sum"] / new["step"]).float() + old["last"][0] / group["count"]
+                p.data, self.state[p] = p.data - group["lr"] * (direction + group["weight_decay"] * p.data), new
+
+
+class GlobalNorm(optim.SGD):
+    def step(self, closure=None):
+        nn.utils.clip_grad_norm_([p for group in self.param_groups for p in group["params"]], 1.0)
+        super().step()
+
+
+class NeedsClosure(optim.SGD):
+    def step(self, closure=None):
+        assert closure is not None, "requires a closure"
+
+
+def one_cycle(model):
+    optimizer = optim.AdamW(groups(model), eps=1e-4)
+    return optimizer, schedulers.OneCycleLR(optimizer, [0.05, 0.01], total_steps=UPDATES)
+
+
+def sequential(model):
+    optimizer = optim.NAdam(groups(model), lr=0.02, eps=1e-4)
+    parts = [schedulers.LambdaLR(optimizer, lambda step: (step + 1) / 2), schedulers.MultiStepLR(optimizer, [1, 3])]
+    return optimizer, schedulers.SequentialLR(optimizer, parts, [2])
+
+
+def plateau(model):
+    optimizer = optim.SGD(groups(model), lr=0.2, momentum=0.9)
+    return optimizer, schedulers.ReduceLROnPlateau(optimizer, factor=0.5, patience=1, threshold=0.5)
+
+
+def hand_written(model):
+    optimizer = HandWritten(groups(model))
+    return optimizer, schedulers.CosineAnnealingLR(optimizer, UPDATES)
+
+
+RECIPES = [one_cycle, sequential, plateau, hand_written]
+QUICK_RECIPES = [each if each is hand_written else pytest.param(each, marks=thorough) for each in RECIPES]
+
+
+def plain_loop(model, optimizer, scheduler, updates=UPDATES):
+    """Train, and return the first group's rate in every update."""
+    rates = []
+    for _ in range(updates):
+        model.zero_grad()
+        F.cross_entropy(model(X), Y).backward()
+        rates.append(optimizer.param_groups[0]["lr"])
+        optimizer.step()
+        if isinstance(scheduler, schedulers.ReduceLROnPlateau):
+            scheduler.step(F.cross_entropy(model(X), Y).item())
+        elif scheduler is not None:
+            scheduler.step()
+    return rates
+
+
+def expected(recipe):
+    model = Net()
+    plain_loop(model, *recipe(model))
+    return model.state_dict()
+
+
+def fit(folder, model, optimizer=None, scheduler=None, **options):
+    options = {"epochs": UPDATES, "val": DATA, "out": folder / "out", "device": "cpu", **options}
+    with without_plots():
+        return heturun.fit(model, DATA, optimizer=optimizer, scheduler=scheduler, **options)
+
+
+def fit_in_threads(folder, monkeypatch, model, optimizer, scheduler, *, pipelines=1, **options):
+    """Train on two stages per pipeline, and return the trainers in the order of their ranks."""
+    options = {"epochs": UPDATES, "batch_size": 8 // pipelines, "out": folder / "out", "partition": "2,2", **options}
+    named = optimizer if isinstance(optimizer, str) else None
+    settings = resolve_options({"device": "cpu", "optimizer": named, **options}, []).settings
+    task, trainers, run = make_task(model, DATA, settings, val=DATA), [], trainer.Trainer.run
+    monkeypatch.setattr(trainer.Trainer, "run", lambda self: (trainers.append(self), run(self)))
+    user = None if named else UserOptimizer(model, optimizer, scheduler)
+    train_in_threads(settings, replace(task, optimizer=user), pipelines=pipelines, stages=2)
+    monkeypatch.undo()
+    return sorted(trainers, key=lambda each: each.world.rank)
+
+
+def weights_of(trainers):
+    state = {name[len("model.") :]: value for each in trainers for name, value in each.stage.model_state().items()}
+    return state | {"layers.3.weight": state["layers.0.weight"]}
+
+
+def assert_close(actual, wanted):
+    torch.testing.assert_close(dict(actual), dict(wanted), rtol=0, atol=2e-6)
+
+
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_fit_equals_a_plain_loop_and_logs_its_rates(tmp_path, recipe):
+    reference, model, steps = Net(), Net(), []
+    reference_optimizer, reference_scheduler = recipe(reference)
+    rates = plain_loop(reference, reference_optimizer, reference_scheduler)
+    optimizer, scheduler = recipe(model)
+    optimizer.register_step_post_hook(lambda own, *_: steps.append(own.param_groups[0]["lr"]))
+    fit(tmp_path, model, optimizer, scheduler, metrics=tmp_path / "metrics.jsonl")
+    assert_close(model.state_dict(), reference.state_dict())
+    assert steps == rates and len(set(rates)) > 2
+    assert scheduler.last_epoch == reference_scheduler.last_epoch
+    assert optimizer.state_dict()["param_groups"] == reference_optimizer.state_dict()["param_groups"]
+    rows = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
+    assert {row["update"]: row["lr"] for row in rows if "lr" in row} == pytest.approx(dict(enumerate(rates, start=1)))
+
+
+def test_an_optimiser_keeps_its_state_before_and_after_fit(tmp_path):
+    model = Net()
+    optimizer, scheduler = one_cycle(model)
+    plain_loop(model, optimizer, scheduler, updates=2)
+    fit(tmp_path, model, optimizer, scheduler, epochs=1)
+    fit(tmp_path, model, scheduler=scheduler, epochs=1)
+    plain_loop(model, optimizer, scheduler, updates=2)
+    assert_close(model.state_dict(), expected(one_cycle))
+
+
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_a_checkpoint_of_one_stage_resumes_on_two_stages_and_two_replicas(tmp_path, monkeypatch, recipe):
+    first, second = Net(), Net()
+    fit(tmp_path, first, *recipe(first), max_steps=3, checkpoint=tmp_path / "saved", batch_size=4, accumulate=2)
+    trainers = fit_in_threads(tmp_path, monkeypatch, second, *recipe(second), pipelines=2, resume=tmp_path / "saved")
+    assert [each.stage.updates for each in trainers] == [UPDATES] * 4
+    assert_close(weights_of(trainers[:2]), expected(recipe))
+    assert_close(weights_of(trainers[2:]), expected(recipe))
+
+
+@pytest.mark.parametrize("recipe", QUICK_RECIPES)
+def test_a_joining_replica_gets_the_optimiser_and_the_scheduler(tmp_path, monkeypatch, recipe):
+    old, new = Net(), Net()
+    donors = fit_in_threads(tmp_path, monkeypatch, old, *recipe(old), max_steps=4)
+    joiners = fit_in_threads(tmp_path, monkeypatch, new, *recipe(new), max_steps=1)
+    for donor, joiner in zip(donors, joiners, strict=True):
+        tensors, values = donor.replica_state.state_dict()
+        joiner.replica_state.load_state_dict(tensors, json.loads(json.dumps(values, allow_nan=False)))
+        theirs, mine = donor.stage.user_optimizer, joiner.stage.user_optimizer
+        assert mine.scheduler.state_dict() == theirs.scheduler.state_dict() and mine.scheduler.last_epoch == 4
+        assert mine.optimizer.state_dict()["param_groups"] == theirs.optimizer.state_dict()["param_groups"]
+        assert any(theirs.states())
+        torch.testing.assert_close(mine.states(), theirs.states(), rtol=0, atol=0)
+
+
+def test_weight_versions_give_an_object_the_updates_of_the_built_in_optimiser(tmp_path, monkeypatch):
+    options, model = {"pipeline": "pipedream", "batch_size": 2, "epochs": 2}, Net()
+    optimizer = optim.SGD([{"params": [each]} for each in model.parameters()], lr=0.1, momentum=0.9)
+    own = fit_in_threads(tmp_path, monkeypatch, model, optimizer, None, **options)
+    options |= {"learning_rate": 0.1, "momentum": 0.9, "weight_decay": 0}
+    built_in = fit_in_threads(tmp_path, monkeypatch, Net(), "sgd", None, **options)
+    assert own[0].stage.weights.versions > 1
+    assert_close(weights_of(own), weights_of(built_in))
+
+
+@pytest.mark.parametrize(
+    "options", [{"sync": "dist_sync"}, {"preduce": True}, pytest.param({"local_sgd": True}, marks=thorough)], ids=str
+)
+def test_synchronisers_leave_one_step_per_update_and_end_with_the_schedule(tmp_path, monkeypatch, options):
+    model, steps = Net(), []
+    optimizer, scheduler = one_cycle(model)
+    optimizer.register_step_pre_hook(lambda own, *_: steps.append(own))
+    trainers = fit_in_threads(tmp_path, monkeypatch, model, optimizer, scheduler, pipelines=2, **options)
+    assert [steps.count(each.stage.optimizer) for each in trainers] == [each.stage.updates for each in trainers]
+    assert len(steps) == 4 * UPDATES
+    assert [each.stage.user_optimizer.scheduler.last_epoch for each in trainers] == [UPDATES] * 4
+    if "sync" in options:
+        assert_close(weights_of(trainers[:2]), expected(one_cycle))
+
+
+def test_an_optimiser_that_couples_parameters_is_refused_on_several_stages(tmp_path, monkeypatch):
+    model = Net()
+    with pytest.raises(UserError, match="GlobalNorm needs all parameters at once"):
+        fit_in_threads(tmp_path, monkeypatch, model, GlobalNorm(model.parameters(), lr=0.1), None)
+
+
+def lookahead(model):
+    optimizer = optim.SGD(model.parameters())
+    optimizer.inner = optim.Adam(model.parameters())
+    return optimizer, None
+
+
+REFUSED = {
+    "LBFGS needs a closure": (lambda model: (optim.LBFGS(model.parameters()), None), {}),
+    "NeedsClosure needs a closure": (lambda model: (NeedsClosure(model.parameters()), None), {}),
+    "another optimiser in `inner`": (lookahead, {}),
+    "not a parameter of the model": (lambda model: one_cycle(copy.deepcopy(model)), {}),
+    "built on another optimiser": (lambda model: (one_cycle(model)[0], one_cycle(model)[1]), {}),
+    "give total_steps=7": (one_cycle, {"epochs": 7}),
+    "follows the validation loss": (plateau, {"val": None}),
+    "--optimizer was given beside": (one_cycle, {"argv": ["--optimizer", "adamw"]}),
+    "--learning-rate was given beside": (one_cycle, {"learning_rate": 0.1}),
+    "--lr-schedule was given beside": (one_cycle, {"lr_schedule": "cosine"}),
+    "dist_async cannot use the AdamW object": (one_cycle, {"sync": "dist_async"}),
+    "dgc cannot use the SGD object": (plateau, {"sync": "dgc"}),
+}
+
+
+@pytest.mark.parametrize("message", REFUSED)
+def test_what_cannot_work_is_refused_in_one_line(tmp_path, message):
+    (recipe, options), model = REFUSED[message], Net()
+    with pytest.raises(UserError, match=message) as error:
+        fit(tmp_path, model, *recipe(model), **options)
+    assert "\n" not in str(error.value)
+
+
+def test_a_checkpoint_of_another_optimiser_is_refused(tmp_path):
+    model = Net()
+    fit(tmp_path, model, *one_cycle(model), max_steps=1, checkpoint=tmp_path / "saved")
+    for objects in (plateau(model), ()):
+        with pytest.raises(UserError, match=r"written with AdamW \(2 groups\) and OneCycleLR, this run has"):
+            fit(tmp_path, model, *objects, resume=tmp_path / "saved")
+
+
+PLUGINS = """
+import torch
+from tests.unit.train.test_user_optimizer import HandWritten
+
+def by_name(named_parameters, lr):
+    biases = [p for name, p in named_parameters if name.endswith("bias")]
+    weights = [p for name, p in named_parameters if name.endswith("weight")]
+    return HandWritten([{"params": biases, "lr": lr / 10}, {"params": weights}], lr=lr)
+
+def fixed(params):
+    return torch.optim.SGD(params, lr=0.3)
+
+def wrong(params):
+    return None
+"""
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "build"),
+    [
+        ("HandWritten", {"weight_decay": 0.2}, lambda own, model: HandWritten(model.parameters(), weight_decay=0.2)),
+        ("by_name", {"learning_rate": 0.2}, lambda own, model: own["by_name"](list(model.named_parameters()), 0.2)),
+        ("fixed", {}, lambda own, model: optim.SGD(model.parameters(), lr=0.3)),
+        ("fixed", {"learning_rate": 0.1}, lambda own, model: optim.SGD(model.parameters(), lr=0.1)),
+    ],
+)
+def test_a_plugin_follows_the_schedule_and_resumes(tmp_path, name, options, build):
+    (tmp_path / "own.py").write_text(PLUGINS)
+    reference, model, plugins = Net(), Net(), {}
+    exec(PLUGINS, plugins)
+    optimizer = build(plugins, reference)
+    plain_loop(reference, optimizer, schedulers.CosineAnnealingLR(optimizer, UPDATES))
+    options = {**options, "lr_schedule": "cosine", "optimizer": f"{tmp_path}/own.py:{name}"}
+    fit(tmp_path, Net(), max_steps=3, checkpoint=tmp_path / "saved", **options)
+    fit(tmp_path, model, resume=tmp_path / "saved", **options)
+    assert_close(model.state_dict(), reference.state_dict())
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "message"),
+    [("wrong", {}, "wrong: the optimiser is a NoneType"), ("fixed", {"momentum": 0.5}, "has no `momentum`")],
+)
+def test_a_plugin_that_does_not_fit_is_refused(tmp_path, name, options, message):
+    (tmp_path / "own.py").write_text(PLUGINS)
+    with pytest.raises(UserError, match=message):
+        fit(tmp_path, Net(), f"{tmp_path}/own.py:{name}", **options)
