@@ -83,7 +83,7 @@ def fit(
     own_optimizer = _user_optimizer(model, None if isinstance(optimizer, str) else optimizer, scheduler, resolved)
     settings, world = resolved.settings, join_job(resolved)
     with logging_rank(world.rank):
-        _check_start(model, settings, world)
+        check_start(model, settings, world)
         logger.info(describe_batch(model, settings, world))
         task = make_task(model, data, settings, val=val, loss=loss, count=count, collate=collate)
     result = _run(model, replace(task, optimizer=own_optimizer), settings, world)
@@ -116,7 +116,8 @@ def _user_optimizer(
     return UserOptimizer(model, optimizer, scheduler)
 
 
-def _check_start(model: nn.Module | LayeredModel, settings: Settings, world: World) -> None:
+def check_start(model: nn.Module | LayeredModel, settings: Settings, world: World) -> None:
+    """Raise `UserError` if the model lacks weights that the options do not provide, or --export cannot be written."""
     module = model.recipe.template if isinstance(model, CutModel) else model
     if isinstance(module, nn.Module) and module in _PARTIAL and settings.init is None:
         raise UserError(

@@ -157,7 +157,7 @@ def plan_run(
     position = START_OF_DATA if resume is None else resume.position
     _check_batch_sizes(settings, task, pipelines=pipelines)
     if not settings.evaluate:
-        _check_stream(settings, task.train)
+        check_stream(settings, task.train)
         stored = {} if resume is None else resume.settings
         settings = with_sgd_defaults(settings, pipelines=pipelines, synchronised=elastic, stored=stored)
         if warning := staleness_warning(settings, settings, stages=len(counts)):
@@ -210,7 +210,8 @@ def _check_batch_sizes(settings: Settings, task: Task, *, pipelines: int) -> Non
         )
 
 
-def _check_stream(settings: Settings, train: Split) -> None:
+def check_stream(settings: Settings, train: Split) -> None:
+    """Raise `UserError` if the training data are a stream that these settings cannot read."""
     if train.size == ENDLESS and settings.max_steps is None:
         raise UserError("the training data are a stream without a length; give --max-steps (max_steps= in Python)")
     if is_stream(train) and settings.partition_data != "random":

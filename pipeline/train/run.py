@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from time import perf_counter
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -80,11 +80,7 @@ def train(settings: Settings, task: Task, world: World, *, hooks: RunHooks = NO_
         PeerLost: another rank went away.
         Preempted: a `SystemExit`; the run has saved to --checkpoint after SIGTERM or SIGUSR1.
     """
-    set_log_level(settings.log_level)
-    set_up_device(settings, world)
-    keep_freed_memory()
-    atexit.register(gc.freeze)  # else the last garbage collection delays the exit by seconds
-    check_layout(settings, world)
+    prepare_process(settings, world)
     check_synchroniser(settings, task.optimizer)
     with logging_rank(world.rank):
         settings, task = drop_ignored_options(settings), with_log_lines(task, settings)
@@ -146,19 +142,7 @@ def train_rank(
 ) -> None:
     """Plan the run, build the trainer, train and write the results, over `transport` or that of --backend."""
     world = collectives.world
-    slowdowns = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
-    check_places(slowdowns, world.places)
-    slowdowns = slowdowns.on(world.places, seed=settings.seed)
-    machine = _preemptible_machine(slowdowns, world)
-    machine.come_back()
-    plan, task = _plan_and_check(settings, task, collectives)
-    hooks.before_build(collectives)
-    transport = transport or choose_transport(
-        settings.backend, world, edges(plan.schedule, plan.shape), laps=plan.shape.stages_per_worker
-    )
-    transport = throttled(
-        transport, slowdowns, world.row, stage=world.stage, device=world.device, waiter=device_waiter(world)
-    )
+    plan, task, transport, slowdowns, machine = prepare_rank(settings, task, collectives, transport, hooks=hooks)
     trainer = Trainer(plan, task, collectives, transport, slowdowns)
     checkpoints, trace_failure, summary_failure = trainer.checkpoints, "", ""
     with _closing_if_preempted(trainer), checkpoints.open():
@@ -181,6 +165,46 @@ def train_rank(
     trainer.progress.close()
     collectives.close()
     checkpoints.raise_if_failed(trace_failure, summary_failure)
+
+
+def prepare_process(settings: Settings, world: World) -> None:
+    """Set up this process's logging, device and memory, and check the layout."""
+    set_log_level(settings.log_level)
+    set_up_device(settings, world)
+    keep_freed_memory()
+    atexit.register(gc.freeze)  # else the last garbage collection delays the exit by seconds
+    check_layout(settings, world)
+
+
+class PreparedRank(NamedTuple):
+    """What a `Trainer` is built from, and the simulated machine of --hetero that it runs on."""
+
+    plan: RunPlan
+    task: Task
+    transport: Transport
+    slowdowns: Slowdowns
+    machine: PreemptibleMachine
+
+
+def prepare_rank(
+    settings: Settings, task: Task, collectives: Collectives, transport: Transport | None = None, *, hooks: RunHooks
+) -> PreparedRank:
+    """Plan and check the run, and connect to the other ranks, over `transport` or that of --backend."""
+    world = collectives.world
+    slowdowns = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
+    check_places(slowdowns, world.places)
+    slowdowns = slowdowns.on(world.places, seed=settings.seed)
+    machine = _preemptible_machine(slowdowns, world)
+    machine.come_back()
+    plan, task = _plan_and_check(settings, task, collectives)
+    hooks.before_build(collectives)
+    transport = transport or choose_transport(
+        settings.backend, world, edges(plan.schedule, plan.shape), laps=plan.shape.stages_per_worker
+    )
+    transport = throttled(
+        transport, slowdowns, world.row, stage=world.stage, device=world.device, waiter=device_waiter(world)
+    )
+    return PreparedRank(plan, task, transport, slowdowns, machine)
 
 
 def _plan_and_check(settings: Settings, task: Task, collectives: Collectives) -> tuple[RunPlan, Task]:

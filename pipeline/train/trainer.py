@@ -24,9 +24,10 @@ from pipeline.coordination.rpc.errors import JobOver
 from pipeline.core.actions import Handlers
 from pipeline.core.trace import Recorder, shift
 from pipeline.data.batch_assignment import BatchAssignment
+from pipeline.data.epochs import DataPosition, Segments
 from pipeline.data.loader import InputSupply, MicrobatchFeed, MicrobatchSampler, Samples, TargetSupply
 from pipeline.data.loader_tuning import LoadingMonitor
-from pipeline.data.sampler import ValidationSampler
+from pipeline.data.sampler import TrainSampler, ValidationSampler
 from pipeline.errors import CoordinatorLost, TooFewReplicas
 from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.slowdowns import Slowdowns
@@ -132,6 +133,10 @@ class Trainer:
         if assignment.samples is not self._supplied:
             self._supply_data(assignment)
         self.executor.run(schedules.program(self.plan.schedule, self._spec, self.world.stage, assignment))
+        self._stop_clocks(started)
+
+    def _stop_clocks(self, started: float) -> None:
+        """Wait until all that was sent has left, and count the training time since `started`."""
         self.transport.flush()
         if self.cuda_timer is not None:
             self.cuda_timer.settle()
@@ -333,7 +338,7 @@ class Trainer:
         )
         self.stage = self._make_stage()
         self.stage.name_of = lambda microbatch: self.assignment.name(microbatch)
-        self.segments, self.sampler = plan_segments(plan, task, collectives)
+        self.segments, self.sampler = self._plan_segments()
         components = make_sync_components(
             plan,
             collectives,
@@ -361,20 +366,29 @@ class Trainer:
         self.log: TrainingLog | NullTrainingLog = self._make_log() if world.is_last_stage else NullTrainingLog()
         self.live_stats = LiveStats(self._busy_and_blocked_s, now=perf_counter)
         states = States([*_stage_states(self.stage), *self.lr_scheduler.stateful, *components.stateful])
-        self.checkpoints = CheckpointManager(
+        self.states, self.checkpoints = states, self._make_checkpoints(plan, states)
+        self.replica_state = StageReplicaState(
+            self.stage, states, self.executor, self.guard, self.checkpoints.load_replica_checkpoint
+        )
+
+    def _plan_segments(self) -> tuple[Segments, TrainSampler]:
+        return plan_segments(self.plan, self.task, self.collectives)
+
+    def _make_checkpoints(self, plan: RunPlan, states: States) -> CheckpointManager:
+        return CheckpointManager(
             plan,
-            task,
-            collectives,
+            self.task,
+            self.collectives,
             stage=self.stage,
             states=states,
             replicas=self.replicas,
             log=self.log,
             guard=self.guard,
-            data_position=lambda batches: self.sampler.position(self.segments.batch_index(batches)),
+            data_position=self._data_position,
         )
-        self.replica_state = StageReplicaState(
-            self.stage, states, self.executor, self.guard, self.checkpoints.load_replica_checkpoint
-        )
+
+    def _data_position(self, batches: int) -> DataPosition:
+        return self.sampler.position(self.segments.batch_index(batches))
 
     def _make_stage(self) -> Stage:
         settings, spec = self.settings, self.plan.shape
@@ -452,7 +466,7 @@ class Trainer:
             run_ahead=run_ahead_limit(self.world.device, device_waiter(self.world)),
         )
 
-    def _make_log(self) -> TrainingLog:
+    def _make_log(self) -> TrainingLog | NullTrainingLog:
         collectives, in_step = self.collectives, SynchronousExchange(self.collectives.sum_over_pipelines)
         return TrainingLog(
             self.settings,

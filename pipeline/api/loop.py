@@ -1,0 +1,425 @@
+"""`heturun.Pipeline`: pipeline-parallel training in a loop of the user's own."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from pipeline.api.fit import check_start, describe_batch
+from pipeline.api.job import chief_host, join_job, report_uncaught_errors
+from pipeline.api.loop_checkpoints import LoopCheckpoints, kept_group_options
+from pipeline.api.loop_data import LoopData
+from pipeline.api.loop_options import check_loop_launcher, check_loop_options
+from pipeline.api.loop_rank import EXPORT, LoopRank
+from pipeline.api.microbatches import split_batch
+from pipeline.api.options import resolve_options
+from pipeline.api.result import Result
+from pipeline.core.log import get_logger, logging_rank
+from pipeline.datasets.collate import Collate, Collator
+from pipeline.datasets.counting import Count
+from pipeline.datasets.seeding import TRAIN, VALIDATION
+from pipeline.datasets.user_batches import BatchSource, prepare_data
+from pipeline.errors import UserError
+from pipeline.models.replay.batch import Loss
+from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
+from pipeline.train.checkpointing.resume import ResumeState
+from pipeline.train.data_check import check_same_data
+from pipeline.train.plan import check_stream
+from pipeline.train.stepped import PassPlan
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+
+@dataclass
+class _Pass:
+    """The pass over a data set that has begun.
+
+    Attributes:
+        steps_before: the job's steps when it began.
+        current, done: the job's steps in it before the batch at hand, and those that `progress` counts.
+        is_left: whether the user's loop has been left before its end.
+    """
+
+    plan: PassPlan
+    steps_before: int
+    current: int = 0
+    done: int = 0
+    is_left: bool = False
+
+
+class Batches:
+    """What `Pipeline.batches` returns. Each iteration is one pass, and the length is the steps of the next one."""
+
+    def __init__(self, iterate: Callable[[], Iterator[Any]], steps: Callable[[], int]) -> None:
+        self._iterate, self._steps = iterate, steps
+        self._begun: Iterator[Any] | None = None  # by `next`
+
+    def __iter__(self) -> Iterator[Any]:
+        begun, self._begun = self._begun, None  # the loop owns its pass, so that a `break` ends it
+        return begun or self._iterate()
+
+    def __next__(self) -> Any:
+        self._begun = self._begun or self._iterate()
+        return next(self._begun)
+
+    def __len__(self) -> int:
+        return self._steps()
+
+
+class Pipeline:
+    """Trains an unchanged model in your own loop, in one process or as one rank of a job. All ranks run the loop:
+
+        pipe = heturun.Pipeline(model, optimizer)
+        for batch in pipe.batches(data):
+            loss = pipe.step(batch)
+            scheduler.step()
+        pipe.export("tuned")
+
+    The model is cut when the first data arrive. In one process it then follows every update. On several ranks it holds
+    the weights of the rank's own stage, and the others are on the meta device.
+
+    Args:
+        optimizer: a torch optimiser on the model's parameters; `step` steps it.
+        loss, count, collate, init, argv, options: as for `fit`. `clip_grad_norm=` clips the gradients; `epochs=` and
+            `max_steps=` give the length of the run, for `progress`.
+
+    Attributes:
+        settings: all options.
+        rank, stage, pipeline, num_pipelines: where this process is in the job.
+        metrics: the loss and the loss function's further values, of the last `step` or `evaluate`.
+
+    Raises:
+        UserError: an option needs the loop of `fit`, or does not fit the launched processes.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer,
+        *,
+        loss: Loss | None = None,
+        count: Count | None = None,
+        collate: Collate | None = None,
+        init: str | os.PathLike[str] | None = None,
+        argv: Sequence[str] | None = None,
+        **options: Any,
+    ) -> None:
+        report_uncaught_errors()
+        resolved = resolve_options({**options, "init": init}, argv)
+        check_no_optimizer_options(resolved.given)
+        check_loop_options(resolved)
+        self._model, self._optimizer = model, UserOptimizer(model, optimizer)
+        self._loss, self._count, self._collate = loss, count, collate
+        self.settings, self._has_epochs = resolved.settings, "epochs" in resolved.given
+        world = self._world = join_job(resolved)
+        check_loop_launcher(world)
+        check_start(model, self.settings, world)
+        self.rank, self.stage = world.rank, world.stage
+        self.pipeline, self.num_pipelines = world.pipeline, world.num_pipelines
+        self.metrics: dict[str, float] = {}
+        self._checkpoints = LoopCheckpoints(self._optimizer, self.settings)
+        self._started: LoopRank | None = None
+        self._resume: ResumeState | None = None  # loaded before the start
+        self._data: dict[int, LoopData] = {}  # the latest for training and for validation
+        self._pass: _Pass | None = None
+        self._trainable: list[tuple[str, nn.Parameter, bool]] = []
+        self._has_own_batches = self._is_closed = self._has_failed = False
+        with logging_rank(world.rank):
+            logger.info(describe_batch(model, self.settings, world))
+
+    # --- training
+
+    def batches(self, data: Any, *, collate: Collate | None = None) -> Batches:
+        """Return this pipeline's batches of a data set. Each iteration is one epoch, in a new order.
+
+        All stages of a pipeline get the same batches. Under partial reduce, fast pipelines get more than slow ones, and
+        the length is their mean. A `break` drops the rest of the epoch; no batch comes after `max_steps` steps.
+
+        Raises:
+            UserError: the data cannot be collated, or differ between the ranks.
+        """
+        with self._call():
+            found = self._open(data, collate, TRAIN)
+            check_stream(self.settings, found.split)
+            return Batches(lambda: self._iterate(found), lambda: self._plan_of(found).steps)
+
+    def _plan_of(self, data: LoopData) -> PassPlan:
+        if self._pass is not None and not self._pass.is_left:
+            return self._pass.plan
+        return self._rank.trainer.plan_pass(data.split)
+
+    def _iterate(self, data: LoopData) -> Iterator[Any]:
+        with self._call():
+            self._between_passes("batches").agree("batches")
+            trainer, plan = self._rank.trainer, self._plan_of(data)
+            if not plan.steps:  # max_steps is reached
+                return
+            assignment = trainer.begin_pass(plan)
+        current = self._pass = _Pass(plan, trainer.steps)
+        layout, workers = self._rank.cut.recipe.batches, self.settings.workers or 0
+        try:
+            batches = data.read(assignment, layout, workers=workers, timeout_s=self._world.timeout_s)
+            for k, batch in enumerate(batches, assignment.first):
+                current.current = plan.steps_before(assignment.batch_index(k))
+                current.done = max(current.done, current.current)
+                yield batch
+                trainer.end_batch()
+        finally:
+            current.is_left = True  # the next call ends the pass: an exception may be on its way, and must not wait
+        with self._call():
+            self._end_pass(finished=True)
+
+    def _end_pass(self, *, finished: bool) -> None:
+        ended, self._pass = self._pass, None
+        if ended is not None:
+            self._rank.trainer.end_pass(ended.plan, finished=finished)
+            self._rank.show_weights()
+
+    def step(self, batch: Any) -> float:
+        """Run the forward and the backward of a batch in micro-batches, and step the optimiser.
+
+        The batch may be changed first, and under all-reduce it may come from a loader of your own that gives each
+        pipeline its share. Its tensors have one row per sample. The first stage's batch is the one that counts.
+
+        Returns:
+            The mean loss of this pipeline's batch, the same on all its stages.
+        """
+        with self._call():
+            microbatches = self.settings.num_microbatches
+            if self._started is None:
+                self._start([part for part, _ in split_batch(batch, microbatches, least=2)], lambda parts: parts[0])
+            rank = self._rank
+            self._check_step()
+            parts = [
+                rank.data.weigh(*part) for part in split_batch(batch, microbatches, least=rank.trainer.least_samples)
+            ]
+            inputs = [rank.cut.recipe.batches.flatten(part) for part, _ in parts]
+            if not rank.trainer.collectives.is_elastic:
+                rank.agree("step")
+            self.metrics = rank.trainer.step(inputs, tuple(weights for _, weights in parts))
+            if self._pass is not None:
+                self._pass.done = max(self._pass.done, self._pass.current + 1)
+            return self.metrics["loss"]
+
+    def _check_step(self) -> None:
+        if self._pass is None or self._pass.is_left:
+            if self._rank.trainer.collectives.is_elastic:
+                raise UserError(
+                    f"--sync {self.settings.synchroniser} hands out the batches itself; call pipe.step inside `for "
+                    "batch in pipe.batches(data)`"
+                )
+            self._end_pass(finished=False)
+        self._has_own_batches = self._pass is None
+        for name, parameter, was_trainable in self._trainable:
+            if parameter.requires_grad != was_trainable:
+                raise UserError(
+                    f"requires_grad of {name} has changed since the model was cut; set it before the first data, and "
+                    "give the parameter a group whose learning rate is 0 while it is to stay as it is"
+                )
+
+    @property
+    def steps(self) -> int:
+        """The number of optimiser steps so far. Between two passes it is the same on all ranks."""
+        if self._started is not None:
+            return self._started.trainer.steps
+        return 0 if self._resume is None else self._resume.updates
+
+    @property
+    def epoch(self) -> int:
+        """The number of passes that have ended, including those before a checkpoint that was loaded."""
+        if self._started is not None:
+            return self._started.trainer.position.epoch + (self._pass is not None and self._pass.is_left)
+        return 0 if self._resume is None else self._resume.position.epoch
+
+    @property
+    def progress(self) -> float:
+        """How much of the run the job has done, from 0 to 1: of `epochs` or `max_steps`, else of the current pass.
+
+        It follows the position in the data, so fast and slow pipelines agree on it.
+
+        Raises:
+            UserError: the batches are your own, and `max_steps` was not given.
+        """
+        current, max_steps = self._pass, self.settings.max_steps
+        if current is None or current.is_left:
+            steps, within = self.steps, None
+        else:
+            steps, within = current.steps_before + current.done, current.plan.fraction(current.done)
+        if self._has_own_batches and max_steps is None:
+            raise UserError("pipe.progress cannot know the number of your own batches; give max_steps=")
+        fractions = [steps / max_steps] if max_steps else []
+        if self._has_epochs:
+            fractions.append((self.epoch + (within or 0.0)) / self.settings.epochs)
+        return min(1.0, max(fractions, default=float(self.epoch > 0) if within is None else within))
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this is the one process that should print: the lowest live rank on the chief's host."""
+        world, chief = self._world, chief_host(self._world)
+        live = range(world.num_pipelines) if self._started is None else self._rank.trainer.replicas.participants().live
+        ranks = (rank for rank in range(world.size) if rank // world.num_stages in live)
+        return world.rank == min(ranks, key=lambda rank: (world.places[rank].host != chief, rank), default=None)
+
+    # --- between two passes
+
+    def evaluate(self, data: Any, *, collate: Collate | None = None) -> float:
+        """Return the mean loss over a whole data set in eval mode, the same on all ranks; see also `metrics`.
+
+        Raises:
+            UserError: it is called inside a pass.
+        """
+        with self._call():
+            self._check_between_passes("evaluate")
+            found = self._open(data, collate, VALIDATION)
+            self._between_passes("evaluate").agree("evaluate")
+            self.metrics = self._rank.trainer.validate(found.split)
+            return self.metrics["loss"]
+
+    def save(self, directory: str | os.PathLike[str], *, scheduler: LRScheduler | None = None) -> None:
+        """Add a checkpoint of the weights, the optimiser, the counters and `scheduler` to a directory of all hosts.
+
+        Raises:
+            UserError: it is called inside a pass, the directory has another run's checkpoints, or writing fails.
+        """
+        with self._call():
+            rank = self._between_passes("save")
+            rank.agree("save")
+            self._checkpoints.save(rank.trainer, Path(directory).expanduser(), scheduler)
+
+    def load(self, directory: str | os.PathLike[str], *, scheduler: LRScheduler | None = None) -> None:
+        """Continue from the newest checkpoint in a directory, on any layout. `epoch` and `steps` say where that is.
+
+        Raises:
+            UserError: it is called inside a pass, or there is no checkpoint of this model and optimiser.
+        """
+        with self._call():
+            if self._started is not None:
+                self._between_passes("load").agree("load")
+            self._resume = self._checkpoints.read(Path(directory).expanduser(), scheduler)
+            if self._started is not None:
+                self._load_state()
+
+    def export(self, path: str | os.PathLike[str]) -> None:
+        """Write the weights as `Result.export` does, once, on the chief's host; all ranks or only one may call it.
+
+        Raises:
+            UserError: it is called inside a pass, the path cannot be written, or the weights are NaN.
+        """
+        with self._call():
+            if self._started is None and self._resume is not None:
+                weights = self._checkpoints.weights(self._resume) if self.is_main else None
+                Result(settings=self.settings, weights=weights, _model=self._model).export(path)
+            else:
+                self._between_passes("export").agree(EXPORT + os.fspath(path))
+
+    def _check_between_passes(self, action: str) -> None:
+        if self._pass is not None and not self._pass.is_left:
+            raise UserError(
+                f"pipe.{action} was called inside a pass of pipe.batches, where pipelines may be at different steps; "
+                "call it after that loop, or delete its iterator"
+            )
+
+    def _between_passes(self, action: str) -> LoopRank:
+        """End a pass that the user's loop has left, and return the rank."""
+        self._check_between_passes(action)
+        if self._started is None:
+            raise UserError(f"pipe.{action} was called before the model was cut; train or evaluate first")
+        self._end_pass(finished=False)
+        return self._started
+
+    # --- start and end
+
+    @property
+    def _rank(self) -> LoopRank:
+        assert self._started is not None
+        return self._started
+
+    def _open(self, data: Any, collate: Collate | None, split: int) -> LoopData:
+        """Return the readers of a data set. A new one is compared between the ranks, and the first starts the job."""
+        collate, action = collate or self._collate, "batches" if split == TRAIN else "evaluate"
+        if split in self._data and self._data[split].is_for(data, collate):
+            return self._data[split]
+        collator = Collator(collate, self._model if self._loss is None else None)
+        source = BatchSource(data, collator, seed=self.settings.seed, split=split)
+        if not len(source):
+            raise UserError(f"pipe.{action} was given no samples; give a data set that has some")
+        if self._started is None:
+            self._start(data, collate)
+        rank = self._between_passes(action)
+        rank.agree(f"{action} with new data")
+        found = LoopData(data, collate, source, rank.data.split(source))
+        name = "train" if split == TRAIN else "val"
+        check_same_data(replace(rank.trainer.task, **{name: found.split}), rank.trainer.collectives)  # type: ignore[arg-type]
+        self._data[split] = found
+        return found
+
+    def _start(self, data: Any, collate: Collate | None) -> None:
+        settings, model = self.settings, self._model
+        prepared = prepare_data(
+            model,
+            data,
+            loss=self._loss,
+            count=self._count,
+            collate=collate,
+            seed=settings.seed,
+            microbatch_size=settings.batch_size,
+        )
+        self._started = LoopRank(
+            model, self._optimizer, prepared, loss=self._loss, settings=settings, world=self._world
+        )
+        self._load_state()
+        self._trainable = [(name, each, each.requires_grad) for name, each in model.named_parameters()]
+        if self._world.size > 1 or settings.trace:
+            atexit.register(self._close_at_exit)
+
+    def _load_state(self) -> None:
+        with kept_group_options(self._optimizer.optimizer):  # `load` has set them, and the user may have since
+            self._rank.trainer.load(self._resume)
+        self._rank.show_weights()
+
+    @contextmanager
+    def _call(self) -> Iterator[None]:
+        """Run a public method; after an error other than the user's, no other rank is waited for."""
+        if self._is_closed:
+            raise UserError("this Pipeline is closed; call its methods before close(), or inside its `with` block")
+        try:
+            with logging_rank(self.rank):
+                yield
+        except UserError:
+            raise
+        except BaseException:
+            self._has_failed = True
+            raise
+
+    def close(self) -> None:
+        """Wait for the other ranks and leave the job. The end of the script, or of a `with` block, does this, too."""
+        atexit.unregister(self._close_at_exit)
+        if self._started is not None and not self._is_closed and not self._has_failed:
+            with self._call():
+                self._end_pass(finished=False)
+                self._started.agree("close or have ended")
+                self._started.close()
+        self._is_closed = True
+
+    def _close_at_exit(self) -> None:
+        if getattr(sys, "last_value", None) is None:  # else the script has failed
+            with suppress(UserError):  # the ranks that are still running raise it
+                self.close()
+
+    def __enter__(self) -> Pipeline:
+        return self
+
+    def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._has_failed |= error is not None
+        self.close()

@@ -1,0 +1,104 @@
+"""The checkpoints of `heturun.Pipeline`: those of `fit`, with the state of the user's scheduler added.
+
+The model may not be cut yet when a checkpoint is loaded. So what the user's code can see (the counters, the scheduler
+and the optimiser's groups) is restored at once, and the tensors follow when the stage exists.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from pipeline.errors import UserError, attempt
+from pipeline.settings import Settings
+from pipeline.stage.optim.user import UserOptimizer
+from pipeline.train.checkpointing.directory import checkpoints, find_latest
+from pipeline.train.checkpointing.json_state import decode, encode
+from pipeline.train.checkpointing.resume import ResumeState, find_resume_state
+from pipeline.train.stepped import LOOP_STATE, SteppedTrainer
+from pipeline.train.user_optimizer import MEMBER_LISTS, UserOptimizerState, check_same_optimizer
+
+
+class LoopCheckpoints:
+    """Saves and reads one loop's checkpoints, and keeps it from writing among those of another run."""
+
+    def __init__(self, optimizer: UserOptimizer, settings: Settings) -> None:
+        self._optimizer, self._settings = optimizer, settings
+        self._own: set[Path] = set()  # the directories that this loop has saved to or loaded from
+
+    def save(self, trainer: SteppedTrainer, directory: Path, scheduler: LRScheduler | None) -> None:
+        """Write a checkpoint; all ranks call it.
+
+        Raises:
+            UserError: on all ranks, if the directory has another run's checkpoints or cannot be written.
+        """
+        trainer.raise_on_all(attempt(lambda: self._check_writable(directory)))
+        stored = (
+            {} if scheduler is None else {"class": type(scheduler).__name__, "state": encode(scheduler.state_dict())}
+        )
+        trainer.save(directory, stored)
+        self._own.add(directory.resolve())
+
+    def _check_writable(self, directory: Path) -> None:
+        if directory.exists() and not directory.is_dir():
+            raise UserError(f"pipe.save: {directory} is a file; give a directory")
+        if directory.resolve() not in self._own and (found := checkpoints(directory)):
+            raise UserError(
+                f"pipe.save: {directory} has checkpoints of an earlier run (the last: {found[-1].name}); continue that "
+                "run with pipe.load, or give another directory"
+            )
+
+    def read(self, directory: Path, scheduler: LRScheduler | None) -> ResumeState:
+        """Restore the scheduler and the optimiser's groups from the newest checkpoint, and return that.
+
+        Raises:
+            UserError: there is none, or it is of another optimiser or scheduler.
+        """
+        from pipeline.train.checkpointing import dcp  # slow to import
+
+        if find_latest(directory) is None:
+            raise UserError(f"pipe.load: there is no checkpoint in {directory}; give a directory of pipe.save")
+        resume = find_resume_state(str(directory), self._settings, samples=None)
+        states = dcp.read_values(resume.folder)["states"]
+        check_same_optimizer(states, self._optimizer, folder=resume.folder)
+        if scheduler is not None:
+            stored = states.get(LOOP_STATE, {})
+            if stored.get("class") != type(scheduler).__name__:
+                raise UserError(
+                    f"pipe.load: {resume.folder} was saved with {stored.get('class', 'no scheduler')}, not with "
+                    f"{type(scheduler).__name__}; give pipe.save and pipe.load the same scheduler="
+                )
+            scheduler.load_state_dict(decode(stored["state"], like=scheduler.state_dict()))
+        optimizer = self._optimizer.optimizer
+        _set_options(optimizer, decode(states[UserOptimizerState.name]["groups"], like=_options_of(optimizer)))
+        self._own.add(Path(resume.folder).resolve().parent)
+        return resume
+
+    def weights(self, resume: ResumeState) -> dict[str, Tensor]:
+        """Return the whole model's weights in a checkpoint."""
+        from pipeline.train.checkpointing import dcp
+
+        return dcp.read_weights(resume.folder)
+
+
+@contextmanager
+def kept_group_options(optimizer: Optimizer) -> Iterator[None]:
+    """Undo what the body does to the options of the optimiser's groups, such as their learning rates."""
+    options = _options_of(optimizer)
+    yield
+    _set_options(optimizer, options)
+
+
+def _options_of(optimizer: Optimizer) -> list[dict[str, Any]]:
+    return [{key: each[key] for key in each if key not in MEMBER_LISTS} for each in optimizer.param_groups]
+
+
+def _set_options(optimizer: Optimizer, options: list[dict[str, Any]]) -> None:
+    for group, own in zip(optimizer.param_groups, options, strict=True):
+        group.update(own)

@@ -1,0 +1,318 @@
+"""A `Trainer` whose loop is its caller's: `heturun.Pipeline` drives it one batch at a time.
+
+    Trainer.run      initial sync ── begin segment ── train_segment ──── final sync ── on_sync_point ── ...
+    here             load ────────── begin_pass ───── step, step, ... ── end_pass ──── validate, save ── ...
+
+Each pass over a data set is one segment. Its length is known only when it begins, and so is the number of passes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from time import perf_counter
+from typing import Any
+
+import torch
+
+from pipeline.data.batch_assignment import BatchAssignment
+from pipeline.data.epochs import START_OF_DATA, DataPosition, Segments, StepSchedule
+from pipeline.data.loader import InputSupply, TargetSupply
+from pipeline.data.sampler import ENDLESS, TrainSampler
+from pipeline.errors import UserError, attempt
+from pipeline.hetero.slowdowns import Slowdowns
+from pipeline.replicas.collectives import Collectives
+from pipeline.replicas.elastic_collectives import ElasticCollectives
+from pipeline.report.training_log import NullTrainingLog
+from pipeline.schedules import program as schedules
+from pipeline.schedules.validator import validate
+from pipeline.train.build_replicas import plan_segments
+from pipeline.train.checkpointing.resume import ResumeState
+from pipeline.train.plan import RunPlan, Split, Task
+from pipeline.train.stateful import StageReplicaState, States, ValuesOnly
+from pipeline.train.trainer import Trainer
+from pipeline.transport.protocol import Tensors, Transport
+
+HOST_CHANNEL = "N"  # carries a step's weights before its gradient norm, and its loss after it
+LOOP_STATE = "loop"  # the key of the caller's own values in a checkpoint
+
+
+class OpenSegments(Segments):
+    """Segments that are added as they begin; another may always follow."""
+
+    def __init__(self, step_schedule: StepSchedule) -> None:
+        super().__init__(step_schedule=step_schedule, pipelines=1, global_batches_per_epoch=ENDLESS)
+        self.sync_points, self._newest = (ENDLESS,), (0, 0)
+
+    def add(self, first: int, stop: int, *, steps: int) -> None:
+        """Add the segment of the global batches [first, stop), after which the job has made `steps` steps."""
+        self.sync_points, self._newest = (*self.sync_points[:-1], steps, ENDLESS), (first, stop)
+
+    def batch_indices(self, segment: int) -> tuple[int, int]:
+        """Return the range of the newest segment, the only one that replicas ask for."""
+        return self._newest
+
+    def checkpoints(self, segment: int) -> bool:
+        return False
+
+
+@dataclass(frozen=True, kw_only=True)
+class PassPlan:
+    """One pass over a data set: the global batches [first, stop), of an epoch that ends at `end`.
+
+    Attributes:
+        per_step: global batches per step of the job: the number of pipelines if batches are dispatched, else 1.
+    """
+
+    sampler: TrainSampler
+    first: int
+    stop: int
+    end: int
+    per_step: int
+
+    def steps_before(self, batch_index: int) -> int:
+        """Return the job's steps in this pass before a global batch."""
+        return (batch_index - self.first) // self.per_step
+
+    @property
+    def steps(self) -> int:
+        """The steps of the pass; where fast pipelines take more batches, the mean over the pipelines."""
+        return -(-(self.stop - self.first) // self.per_step)
+
+    def fraction(self, steps: int) -> float:
+        """Return the fraction of the epoch that is done after `steps` steps of this pass."""
+        whole, left = (
+            -(-batches // self.per_step) for batches in (self.sampler.batches_per_epoch, self.end - self.first)
+        )
+        return (whole - left + steps) / whole
+
+
+@dataclass(frozen=True)
+class WholeBatches:
+    """A `MicrobatchSampler` of an assignment's whole batches."""
+
+    assignment: BatchAssignment
+    count = None
+
+    def keys(self, k: int) -> list[tuple[int, int]]:
+        sampler, index = self.assignment.plan, self.assignment.batch_indices.batch_index(k)
+        parts = () if index is None else range(index * sampler.microbatches, (index + 1) * sampler.microbatches)
+        return [key for part in parts for key in sampler.keys(part)]
+
+
+class _CallersLog(NullTrainingLog):
+    """The log of a loop that does its own logging; its checkpoints have empty curves."""
+
+    def gather_state(self) -> Any:
+        return {"epoch_sums": {}, "curve": [], "validations": []}
+
+
+class _LoopState(ValuesOnly):
+    """The caller's own values, for saving; it reads them from the checkpoint itself."""
+
+    name, shared = LOOP_STATE, True
+
+    def __init__(self, values: Mapping[str, Any]) -> None:
+        self._values = dict(values)
+
+    def values(self) -> dict[str, Any]:
+        return self._values
+
+    def load(self, tensors: Mapping[str, torch.Tensor], values: Mapping[str, Any]) -> None:
+        return None
+
+
+class SteppedTrainer(Trainer):
+    """One rank of a loop that the caller runs. Unless noted, all ranks call each method; `load` comes first.
+
+    Attributes:
+        steps: the job's steps before the current pass, plus this pipeline's in it.
+        position: where in the data the next pass begins.
+        least_samples: the smallest micro-batch that the model accepts.
+    """
+
+    segments: OpenSegments
+
+    def __init__(
+        self, plan: RunPlan, task: Task, collectives: Collectives, transport: Transport, slowdowns: Slowdowns
+    ) -> None:
+        endless = StepSchedule(batches_per_epoch=ENDLESS, epochs=1, validate_every=0)
+        plan = replace(plan, step_schedule=endless, shape=replace(plan.shape, batches_per_epoch=None))
+        super().__init__(plan, task, collectives, transport, slowdowns)
+        self.steps, self.position = 0, START_OF_DATA
+        self.least_samples = task.least_samples
+        self._steps_before_pass = 0
+        self._next_microbatch = 0
+        self._is_averaged = True  # whether static replicas have the same running statistics
+        self._checked_lengths = {plan.microbatches}
+        self.hooks.rate_at = lambda microbatch: self.lr_scheduler(self.steps)
+
+    def _plan_segments(self) -> tuple[Segments, TrainSampler]:
+        segments, sampler = super()._plan_segments()
+        return OpenSegments(segments.step_schedule), sampler
+
+    def _make_log(self) -> NullTrainingLog:
+        return _CallersLog()
+
+    def _data_position(self, batches: int) -> DataPosition:
+        return self.position
+
+    # --- a pass
+
+    def plan_pass(self, data: Split) -> PassPlan:
+        """Return the next pass over `data`, which ends with the epoch or at --max-steps; needs no other rank."""
+        plan = replace(self.plan, least=self.least_samples, resume=ResumeState("", self.position, self.steps))
+        segments, sampler = plan_segments(plan, replace(self.task, train=data), self.collectives)
+        first, end = sampler.first_batch, (self.position.epoch + 1) * sampler.batches_per_epoch
+        if first >= end:  # a checkpoint from the middle of an epoch of more data
+            self.position = DataPosition(self.position.epoch + 1)
+            return self.plan_pass(data)
+        steps_left = max(0, (self.settings.max_steps or ENDLESS) - self.steps)
+        stop = min(end, first + steps_left * segments.pipelines)
+        return PassPlan(sampler=sampler, first=first, stop=stop, end=end, per_step=segments.pipelines)
+
+    def begin_pass(self, planned: PassPlan) -> BatchAssignment:
+        """Begin a segment, and return this pipeline's batches in it."""
+        self.segments.add(planned.first, planned.stop, steps=self.steps + planned.steps)
+        self.replicas.mixer.step = self._steps_before_pass = self.steps
+        self.assignment = replace(self.replicas.begin_segment(), plan=planned.sampler)
+        self._counted = self.assignment.first
+        return self.assignment
+
+    def end_batch(self) -> None:
+        """Report this pipeline's next batch as done, with or without a step; called by all its stages."""
+        self.replicas.after_update(self.assignment, self._counted * self.plan.microbatches)
+        self._counted += 1
+
+    def end_pass(self, planned: PassPlan, *, finished: bool) -> None:
+        """End the segment. Elastic replicas drop the batches that are left, and average their weights.
+
+        Static replicas need no other rank here.
+        """
+        if self.collectives.is_elastic:
+            while self.assignment.batch_indices.batch_index(self._counted) is not None:
+                self.end_batch()
+            self.replicas.final_sync()
+            own = {"steps": float(self.steps - self._steps_before_pass), "left": float(not finished), "ranks": 1.0}
+            total = self.collectives.sum_over_all(own)
+            finished = not total["left"]
+            mean = -(-int(total["steps"]) // int(total["ranks"]))
+            self.steps = self._steps_before_pass + (planned.steps if finished else mean)
+        self.replicas.next_segment()
+        within_epoch = finished and planned.stop < planned.end
+        self.position = (
+            planned.sampler.position(planned.stop) if within_epoch else DataPosition(self.position.epoch + 1)
+        )
+
+    def average_statistics(self) -> None:
+        """Average the running statistics of static replicas, if there was a step since the last time."""
+        if not self._is_averaged and not self.collectives.is_elastic:
+            self.replicas.final_sync()
+        self._is_averaged = True
+
+    # --- a step
+
+    def step(self, inputs: Sequence[Tensors], weights: Tensors) -> dict[str, float]:
+        """Make one update, and return the criterion's means on every stage; called by all stages of a pipeline.
+
+        Args:
+            inputs, weights: of each micro-batch. Only the first stage's are used, since stages may have drawn different
+                random masks.
+        """
+        started = perf_counter()
+        self.live_stats.begin(self.samples)
+        weights = self._from_stage(0, weights)
+        numbers = self._supply_step(inputs, weights)
+        self.executor.run(schedules.program(self.plan.schedule, self._spec, self.world.stage, numbers))
+        means = self._step_means()
+        self.steps, self._is_averaged = self.steps + 1, False
+        self.samples += sum(len(each) for each in weights)
+        self.live_stats.updated(self.samples)
+        self._stop_clocks(started)
+        return means
+
+    def _supply_step(self, inputs: Sequence[Tensors], weights: Tensors) -> range:
+        """Number a step's micro-batches, and hand them to the executor."""
+        parts = len(weights)
+        first = -(-self._next_microbatch // parts) * parts
+        numbers, self._next_microbatch = range(first, first + parts), first + parts
+        spec = self._spec = replace(self.plan.shape, microbatches=parts, mixed=self.replicas.mixer.step)
+        if parts not in self._checked_lengths:
+            validate(self.plan.schedule, spec, parts)
+            self._checked_lengths.add(parts)
+        name = (self.steps * self.world.num_pipelines + self.world.pipeline) * self.plan.microbatches
+        self.stage.name_of = lambda microbatch: name + microbatch - first
+        targets: Iterator[tuple[int, Tensors]] = ((number, (each,)) for number, each in enumerate(weights, first))
+        self.hooks.inputs = InputSupply(enumerate(inputs, first))
+        self.hooks.targets = TargetSupply(
+            targets,
+            self.task.criterion,
+            ends_update=spec.ends_update,
+            device=self.world.device,
+            shared=self.replicas.reducer.share,
+        )
+        return numbers
+
+    def after_update(self, microbatch: int) -> None:
+        self._end_step()
+
+    def _step_means(self) -> dict[str, float]:
+        criterion, sums = self.task.criterion, self.stage.take_sums()
+        own = torch.tensor([float(sums.get(name, 0.0)) for name in criterion.names], dtype=torch.float64)
+        (values,) = self._from_stage(self.world.num_stages - 1, (own,))
+        means = criterion.means(dict(zip(criterion.names, values.tolist(), strict=True)))
+        if self.world.is_last_stage:
+            self.log.own_loss = means["loss"]
+        return means
+
+    def _from_stage(self, source: int, tensors: Tensors) -> Tensors:
+        """Return the host tensors of one stage on all stages of this pipeline."""
+        if self.world.stage != source:
+            return self.transport.recv(source, HOST_CHANNEL, self._next_microbatch)
+        for stage in range(self.world.num_stages):
+            if stage != source:
+                self.transport.send(stage, HOST_CHANNEL, self._next_microbatch, tensors)
+        return tensors
+
+    # --- between passes
+
+    def validate(self, data: Split) -> dict[str, float]:
+        """Return the criterion's means over `data`, of which every live pipeline takes a part."""
+        live = self.replicas.participants().live
+        if isinstance(self.collectives, ElasticCollectives):
+            live = tuple(self.collectives.elastic_group.live_pipelines())
+        self.task = replace(self.task, val=data)
+        sums = self._validate(pipelines=len(live), pipeline=live.index(self.world.pipeline))
+        return self.task.criterion.means(self.collectives.sum_over_all(sums))
+
+    def load(self, resume: ResumeState | None) -> None:
+        """Load a checkpoint, or else the weights of --init if there are any, and synchronise the replicas."""
+        checkpoints = self._make_checkpoints(replace(self.plan, resume=resume), self.states)
+        checkpoints.load()
+        self.collectives.barrier()
+        self.replicas.initial_sync(
+            StageReplicaState(self.stage, self.states, self.executor, self.guard, checkpoints.load_replica_checkpoint)
+        )
+        if resume is not None:
+            self.steps, self.position = resume.updates, resume.position
+
+    def save(self, directory: Path, values: Mapping[str, Any]) -> None:
+        """Add a checkpoint to the run in `directory`, with the caller's JSON `values`.
+
+        Raises:
+            UserError: on all ranks, if it cannot be written.
+        """
+        settings = replace(self.settings, checkpoint=str(directory), resume=str(directory))
+        plan = replace(self.plan, settings=settings)
+        checkpoints = self._make_checkpoints(plan, States([*self.states.members, _LoopState(values)]))
+        with checkpoints.open():
+            self.collectives.barrier()
+            checkpoints.save(self.steps, stopping=True)  # not in the background: the script may end or load it next
+        self.raise_on_all(attempt(checkpoints.raise_if_failed))
+
+    def raise_on_all(self, outcome: object) -> None:
+        """Raise `UserError` on all ranks if that is the `outcome` on any."""
+        problem = self.collectives.first_problem(str(outcome) if isinstance(outcome, UserError) else None)
+        if problem is not None:
+            raise UserError(problem)
