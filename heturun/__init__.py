@@ -11,7 +11,17 @@ from pipeline.core.version import VERSION as __version__
 if TYPE_CHECKING:
     from pipeline.api.cut import cut
     from pipeline.api.fit import fit
+    from pipeline.api.recipe import recipe_task, run_recipe
     from pipeline.api.result import Result
 
-__all__ = ["Result", "__version__", "cut", "fit"]
-__getattr__ = exports(__name__, {"Result": "pipeline.api.result", "cut": "pipeline.api.cut", "fit": "pipeline.api.fit"})
+__all__ = ["Result", "__version__", "cut", "fit", "recipe_task", "run_recipe"]
+__getattr__ = exports(
+    __name__,
+    {
+        "Result": "pipeline.api.result",
+        "cut": "pipeline.api.cut",
+        "fit": "pipeline.api.fit",
+        "recipe_task": "pipeline.api.recipe",
+        "run_recipe": "pipeline.api.recipe",
+    },
+)

@@ -9,8 +9,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from heturun.commands.parser import cluster_from_options, require_training_script, subcommand_parser, without_dashes
+from pipeline.core.config.base import FIT
+from pipeline.core.extra_arguments import USER_ARGS
 from pipeline.core.registry import RegistryEntry, load
 from pipeline.core.startup import pause_gc
+from pipeline.core.training_script import read_api_call
 from pipeline.errors import UserError
 
 if TYPE_CHECKING:
@@ -49,23 +52,28 @@ def main(argv: Sequence[str]) -> int:
     if cluster is None:
         raise UserError("no hosts given; use -c FILE.yml, or -w N for N workers on this machine")
     command = without_dashes(options.command)
-    report, best = planned_command(cluster, command, profiles=options.profile, out=options.out)
+    report, best, variables = planned_command(cluster, command, profiles=options.profile, out=options.out)
     where = ["-c", str(options.config)] if options.config else ["-w", str(options.workers)]
+    where += [word for variable in variables for word in ("--env", variable)]
     print(f"{report}\n\n    {shlex.join(['heturun', *where, *best])}")
     return 0
 
 
 def planned_command(
     cluster: Cluster, command: Sequence[str], *, profiles: Sequence[Path] = (), out: Path = OUT
-) -> tuple[str, list[str]]:
-    """Return the report on the best plans, and the training command for the first."""
+) -> tuple[str, list[str], list[str]]:
+    """Return the report on the best plans, and the training command and the variables (NAME=VALUE) for the first."""
+    from heturun.launch.script_options import script_flags
+
     script = require_training_script(command, to="plan")
     at = script.position
     pause_gc()  # while torch is imported; parsing the script's arguments resumes it
     report, arguments = load(PLANNER)(
-        script.path, command[at + 1 :], available_devices(cluster), profiles=profiles, out=out
+        script.path, script_flags(script, command), available_devices(cluster), profiles=profiles, out=out
     )
-    return report, [*command[: at + 1], *arguments]
+    if FIT in script.tasks and not read_api_call(script.path).reads_command_line:
+        return report, list(command), [f"{USER_ARGS}={shlex.join(arguments)}"]
+    return report, [*command[: at + 1], *arguments], []
 
 
 def available_devices(cluster: Cluster) -> list[AvailableDevice]:

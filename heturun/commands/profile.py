@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -32,7 +33,10 @@ def main(argv: Sequence[str]) -> int:
     command = argv[end + 1 :]
     if not command:
         raise UserError("nothing to measure; put the command after --, as in -- python3 train_resnet.py")
-    return run.main([*launcher, *_default_workers(launcher, command), "--", *command, "--measure", str(options.out)])
+    from heturun.launch.script_options import with_added_flags, with_variable_flags
+
+    workers = _default_workers(launcher, with_variable_flags(command, os.environ))
+    return run.main(with_added_flags([*launcher, *workers], command, ["--measure", str(options.out)]))
 
 
 def _default_workers(launcher: Sequence[str], command: Sequence[str]) -> list[str]:

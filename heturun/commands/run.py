@@ -10,7 +10,6 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -123,7 +122,9 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
         options.env = [*options.env, f"HETURUN_GRACE={options.grace:g}"]
     command = [word for i, word in enumerate(options.command) if i or word != "--"]
     allocation = _allocation(options)
-    if "--placement=auto" in command or ("--placement", "auto") in pairwise(command):
+    from heturun.launch.process_plan import value_of
+
+    if value_of(_with_all_flags(options, command), "--placement") == "auto":
         if options.print == "slurm":
             raise UserError(
                 "--print slurm: --placement auto would plan again after every requeue; run heturun plan, and pass its "
@@ -136,18 +137,29 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
             )
         from heturun.commands.plan import planned_command
 
-        report, command = planned_command(_cluster(options, command, allocation), command)
+        report, command, added = planned_command(_cluster(options, command, allocation), command)
+        options.env = [*options.env, *added]
         print(report, flush=True)
     return options, _plan(options, command, allocation)
 
 
-def _plan(options: argparse.Namespace, command: list[str], allocation: Allocation | None) -> ProcessPlan:
+def _with_all_flags(options: argparse.Namespace, command: Sequence[str], cluster: Cluster | None = None) -> list[str]:
+    """Return the command with the flags that the workers will find in their environment."""
+    from heturun.launch.script_options import with_variable_flags
+
+    of_cluster = {} if cluster is None else cluster.env
+    return with_variable_flags(command, {**os.environ, **of_cluster, **_given_environment(options.env, os.environ)})
+
+
+def _plan(options: argparse.Namespace, real_command: list[str], allocation: Allocation | None) -> ProcessPlan:
     from heturun.launch import hosts
     from heturun.launch import process_plan as plan
     from heturun.launch.backends.slurm import with_job_steps
     from heturun.launch.devices import with_predicted_devices
+    from heturun.launch.script_options import with_real_command
 
-    cluster, directory = _cluster(options, command, allocation), working_directory()
+    cluster, directory = _cluster(options, _with_all_flags(options, real_command), allocation), working_directory()
+    command = _with_all_flags(options, real_command, cluster)
     if allocation is None:
         here = local_hosts(cluster)
         layout, notes = resolve_layout(cluster, command, here=here, directory=Path(directory))
@@ -171,6 +183,7 @@ def _plan(options: argparse.Namespace, command: list[str], allocation: Allocatio
     )
     process_plan = replace(process_plan, notes=(*notes, *process_plan.notes))
     process_plan = with_predicted_devices(process_plan, local_hosts=() if options.print else here)
+    process_plan = with_real_command(process_plan, real_command)
     _check_pipelines(options, len(process_plan.pipelines()))
     if not options.print and options.workers is None:
         process_plan = with_job_steps(process_plan, options.launcher, os.environ, allocation)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -40,10 +41,12 @@ def main(argv: Sequence[str]) -> int:
 
 def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
     from heturun.launch.process_plan import layout_of
+    from heturun.launch.script_options import script_flags, with_variable_flags
     from pipeline.placement import check
 
     cluster, servers = cluster_from_options(options, most_workers=MAX_WORKERS), list[str]()
     script = require_training_script(command, to="simulate")
+    flags, command = script_flags(script, command), with_variable_flags(command, os.environ)
     if cluster is None:
         placement = layout_of(command, directory=Path())
     else:
@@ -57,7 +60,7 @@ def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
         servers = [node.host for node in cluster.nodes for _ in range(node.servers)]
     pause_gc()  # while torch is imported; parsing the script's arguments resumes it
     predicted: str = load(SIMULATOR)(
-        script.path, command[script.position + 1 :], placement, servers=servers, profile=options.profile,
+        script.path, flags, placement, servers=servers, profile=options.profile,
         as_json=options.json, plot=options.plot,
     )  # fmt: skip
     return predicted

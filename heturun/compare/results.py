@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from heturun.compare.metrics import RunMetrics
 from heturun.compare.variants import Variant, hetero_label, hetero_options
 from heturun.launch.process_plan import value_of
+from heturun.launch.script_options import uses_api, with_added_flags
 from pipeline.errors import UserError
 
 MUST_MATCH = {
@@ -83,7 +84,9 @@ class Comparison:
         places = ("--out", folder, "--runs", f"{folder}/tensorboard", "--metrics", f"{folder}/metrics.jsonl")
         lines = () if "--disp-batches" in self.command else ("--disp-batches", str(max(1, total // WINDOWS)))
         options = (*trial.variant.options, *hetero_options(trial.hetero), "--max-steps", str(total), *lines)
-        return ["run", *self.launcher, "--", *self.command, *options, *places]
+        # `fit` trains one epoch by default, which may have too few steps.
+        epochs = ("--epochs", str(total)) if uses_api(self.command) and "--epochs" not in self.command else ()
+        return ["run", *with_added_flags(self.launcher, self.command, [*options, *epochs, *places])]
 
     def with_result(self, result: Result) -> Comparison:
         """Return a copy with `result` added, replacing an earlier result of the same trial."""

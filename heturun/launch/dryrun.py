@@ -7,12 +7,16 @@ running the training script here, as rank 0, with its own --dry-run.
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 import sys
 
 from heturun.agent.main import explain_spawn_error
 from heturun.launch.hosts import is_local_without_dns
-from heturun.launch.process_plan import ProcessPlan, shown
+from heturun.launch.process_plan import ProcessPlan, shown, value_of
+from heturun.launch.script_options import with_variable_flags
+from pipeline.core.config.base import FIT
+from pipeline.core.extra_arguments import ADDED_ARGS, arguments_in
 from pipeline.core.io.formatting import align_columns
 from pipeline.errors import UserError
 
@@ -39,8 +43,8 @@ def memory(plan: ProcessPlan) -> int:
     script = plan.training_script
     if script is None or not script.calls_train:  # any other program might ignore --dry-run and start working
         print(
-            "heturun: memory was not checked: that needs a script that passes sys.argv to parse_resnet or parse_bert "
-            "and calls train",
+            "heturun: memory was not checked: that needs a script that calls heturun.fit or heturun.Pipeline, or "
+            "that passes sys.argv to parse_resnet or parse_bert and calls train",
             file=sys.stderr,
         )
         return 0
@@ -48,8 +52,12 @@ def memory(plan: ProcessPlan) -> int:
     changes = {**plan.env, **first.env, "MASTER_ADDR": "127.0.0.1", "HETURUN_CONTROL": None}
     if not any(is_local_without_dns(node.host, node.address) for node in plan.nodes if node.host == first.host):
         changes["HETURUN_ELSEWHERE"] = "1"  # rank 0 is remote, so this machine's memory is irrelevant
+    has_placement = value_of(with_variable_flags(plan.command, plan.env), "--placement") is not None
+    flags = [*(() if has_placement else plan.complete_command[len(plan.command) :]), "--dry-run"]
+    if FIT in script.tasks:
+        changes[ADDED_ARGS], flags = shlex.join([*arguments_in(plan.env, ADDED_ARGS), *flags]), []
     env = {name: value for name, value in {**os.environ, **changes}.items() if value is not None}
     try:
-        return subprocess.run([*plan.complete_command, "--dry-run"], cwd=plan.directory, env=env).returncode
+        return subprocess.run([*plan.command, *flags], cwd=plan.directory, env=env).returncode
     except OSError as error:
         raise UserError(explain_spawn_error(error, plan.command, plan.directory)) from None

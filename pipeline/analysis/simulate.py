@@ -17,12 +17,14 @@ from pathlib import Path
 
 from pipeline.analysis.scaling import scaling_curves
 from pipeline.analysis.stage_costs import StageCosts, emulated_costs, kind_of, profiled_costs
-from pipeline.cli import parse_bert, parse_resnet
+from pipeline.cli import GivenOptionsParser, parse_bert, parse_resnet
+from pipeline.core.config.base import FIT
 from pipeline.core.config.training import PlacementConfig
 from pipeline.core.limits import MAX_SIMULATED_BATCHES, check_limit
 from pipeline.core.log import muted
 from pipeline.core.plugins import is_plugin
-from pipeline.core.training_script import script_task
+from pipeline.core.startup import resume_gc
+from pipeline.core.training_script import read_api_call, script_task
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
 from pipeline.hetero.slowdowns import Slowdowns, check_places
@@ -31,7 +33,7 @@ from pipeline.placement import Place, Placement
 from pipeline.replicas.elastic_collectives import make_job_rules
 from pipeline.report.plots import draw_scaling
 from pipeline.schedules.orders import schedule_of
-from pipeline.settings import Settings
+from pipeline.settings import Settings, fit_settings
 from pipeline.simulation.events.tracing import recording
 from pipeline.simulation.perf.job import NO_TIMEOUT_S, TimedJob
 from pipeline.simulation.perf.network import LinkSpeed
@@ -112,7 +114,13 @@ def _progress(text: str) -> None:
 
 def settings_of(script: str | Path, argv: Sequence[str]) -> Settings:
     """Return the settings that a training script would parse from `argv`; the script is read but not run."""
-    return {"resnet": parse_resnet, "bert": parse_bert}[script_task(script)](argv)
+    task = script_task(script)
+    if task != FIT:
+        return {"resnet": parse_resnet, "bert": parse_bert}[task](argv)
+    resume_gc()
+    parser = GivenOptionsParser()
+    has_own_flags = read_api_call(Path(script)).has_own_flags
+    return fit_settings(vars(parser.parse_known_args(argv)[0]) if has_own_flags else parser.given(argv))
 
 
 def predict(

@@ -5,19 +5,21 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import zip_longest
 from typing import Any
 
 import torch
+from torch import nn
 
 from pipeline.core.actions import Op
-from pipeline.core.config.base import Config
+from pipeline.core.config.base import FIT, Config
 from pipeline.core.config.training import TrainingConfig
 from pipeline.core.limits import quoted, shorten
 from pipeline.errors import UserError
 from pipeline.hetero.emulator.spec import parse_emulate
 from pipeline.models import make_model
-from pipeline.models.layered import LayeredModel
+from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.partition import choose_partition, stage_ranges
 from pipeline.models.profile_file import BlockCost, Profile, ProfiledData, SharedCores, TiedSize, shapes_of
 from pipeline.models.profiler import tied_size
@@ -170,6 +172,25 @@ def _model_of(settings: Settings, profile: Profile) -> LayeredModel:
     )
 
 
+def _outline_of(profile: Profile, tied: Sequence[TiedSize]) -> LayeredModel:
+    """Return a model that has only the profile's block names and tied parameters, in place of the user's own."""
+    held: dict[str, list[nn.Parameter]] = {cost.name: [] for cost in profile.costs}
+    shared: dict[str, nn.Parameter] = {}
+    for tie in tied:
+        if not {tie.owner, tie.borrower} <= held.keys():
+            raise UserError(f"the profile ties {quoted(tie.name)} to a block that it does not have; measure again")
+        if tie.name not in shared:
+            value = torch.empty(tie.nbytes // 2, dtype=torch.float16, device="meta")
+            shared[tie.name] = nn.Parameter(value, requires_grad=not tie.frozen)
+            held[tie.owner].append(shared[tie.name])
+        held[tie.borrower].append(shared[tie.name])
+    blocks = tuple(
+        Block(cost.name, f"{index}.", partial(nn.ParameterList, held[cost.name]))
+        for index, cost in enumerate(profile.costs)
+    )
+    return LayeredModel(profile.conditions.model, blocks, 0, 0, lambda batch: ())
+
+
 def _guessed_data(settings: Settings, profile: Profile) -> ProfiledData:
     """Guess the data description that an old profile lacks; only the size of a tied parameter depends on it."""
     known = find_model(settings.model)
@@ -187,6 +208,11 @@ def check_model(settings: Settings, profile: Profile) -> LayeredModel:
     Raises:
         UserError: the profile is of another model.
     """
+    tied = None if profile.data is None else profile.data.tied
+    if tied is not None and find_model(settings.model) is None:
+        return _outline_of(profile, tied)
+    if settings.task == FIT:
+        raise UserError(f"the profile is of {shorten(profile.conditions.model)}, a built-in model; profile this script")
     model, measured = _model_of(settings, profile), profile.conditions.model
     if measured != model.name:
         raise UserError(f"the profile is of {shorten(measured)}, and --model is {settings.model}; profile that model")

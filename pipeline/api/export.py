@@ -78,7 +78,7 @@ def _write_file(state: Mapping[str, Tensor], target: Path) -> Path:
 
 
 def _write_directory(save: Callable[[str], object], target: Path) -> Path:
-    """Save into a temporary directory and rename it. An existing directory keeps its other files, such as a tokenizer."""
+    """Save into a temporary directory and rename it. An existing directory keeps its other files."""
     if target.exists() and not target.is_dir():
         raise UserError(
             f"export to {target}: that is a file, and this model is saved as a directory; give another path"

@@ -7,6 +7,7 @@ import os
 import socket
 import sys
 from collections.abc import Mapping
+from itertools import count
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -19,10 +20,12 @@ from pipeline.core.extra_arguments import STARTED_FOR, USER_ARGS
 from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 from pipeline.placement import DEFAULT_FILE, load_placement
-from pipeline.sync.registry import ALLREDUCE, chosen
+from pipeline.settings import Settings
+from pipeline.sync.registry import ALLREDUCE, SERVED, chosen
 from pipeline.train.run import deadline, use_threads
 
 _WHERE = f"on heturun's command line, after the script, or in {USER_ARGS}"
+_RUNS = count()  # numbers the calls in this process
 
 
 def report_uncaught_errors() -> None:
@@ -55,9 +58,19 @@ def join_job(options: Options) -> World:
     has_default = me.size > 1 and (directory / DEFAULT_FILE).is_file()
     spec = settings.placement or (None if has_default else f"1x{me.size}")
     world = join_world(spec, timeout_s=deadline(settings), directory=directory)
+    world.earlier_runs = next(_RUNS) if me.launcher != "nobody" else 0
+    _check_may_run_again(settings, world)
     if world.size > 1:
         use_threads(world)
     return world
+
+
+def _check_may_run_again(settings: Settings, world: World) -> None:
+    """Refuse a second run that needs heturun's coordinator, which has ended with the first."""
+    synchronises = settings.elastic and (world.num_pipelines > 1 or settings.synchroniser in SERVED)
+    if world.earlier_runs and world.launcher == "heturun" and (synchronises or world.identity.threads):
+        cause = "--launcher threads" if world.identity.threads else f"--sync {settings.synchroniser}"
+        raise UserError(f"a job with {cause} trains once; start another job for the next run, with init= or resume=")
 
 
 def chief_host(world: World) -> str:

@@ -192,8 +192,13 @@ class Rendezvous(NamedTuple):
     key: bytes | None
 
 
-def open_store(me: RankInfo, control: LauncherConnection | None, *, timeout_s: float, rank_zero: str) -> Rendezvous:
+def open_store(
+    me: RankInfo, control: LauncherConnection | None, *, timeout_s: float, rank_zero: str, run: str = ""
+) -> Rendezvous:
     """Connect to the job's store (rank 0 serves it) and set the interface variables for Gloo and NCCL.
+
+    Args:
+        run: distinguishes the published address from those of the same processes' earlier runs.
 
     Raises:
         PeerLost: rank 0, which `rank_zero` describes, did not appear in time.
@@ -208,7 +213,9 @@ def open_store(me: RankInfo, control: LauncherConnection | None, *, timeout_s: f
     elif control is not None:
         address = choose_address(os.environ, here, one_host=me.one_host, towards=None)
         set_interface(os.environ, address, here)
-        store = _published_store(control, STORE_KEY, address, serves=me.rank == 0, timeout_s=timeout_s, who=rank_zero)
+        store = _published_store(
+            control, STORE_KEY + run, address, serves=me.rank == 0, timeout_s=timeout_s, who=rank_zero
+        )
     else:
         store, address, key = _mpi_store(me, here, key, timeout_s=timeout_s, rank_zero=rank_zero)
     return Rendezvous(authenticated(store, key), address, key)

@@ -161,6 +161,7 @@ class World:
         self._hosts = tuple(worker.device.host for worker in self._workers)
         self.control = control
         self.incarnation = int(os.environ.get("HETURUN_INCARNATION", "0"))
+        self.earlier_runs = 0  # of this process; each run has a store of its own
         self.store: Any = None  # the job-wide store, after the rendezvous
         self.job_key: bytes | None = None  # set by the rendezvous, if the job has a key
         self._rendezvous: Rendezvous | None = None
@@ -305,12 +306,13 @@ class World:
 
     def _open_store(self, control: LauncherConnection | None) -> Any:
         """Open and return the job-wide store."""
-        rendezvous = open_store(self.identity, control, timeout_s=self.timeout_s, rank_zero=self._name([0]))
+        run = f"/run {self.earlier_runs}" if self.earlier_runs else ""
+        rendezvous = open_store(self.identity, control, timeout_s=self.timeout_s, rank_zero=self._name([0]), run=run)
         self._rendezvous = rendezvous  # the reference keeps the store alive
         self.address, self.job_key = rendezvous.address, rendezvous.key
         attempt = "0"
         if self.identity.external_store:  # torchrun's store outlives a restart
-            rounds = PrefixStore("heturun/rounds", rendezvous.store)
+            rounds = PrefixStore("heturun/rounds{run}", rendezvous.store)
             attempt = agree_on_round(rounds, self.rank, self.size, timeout_s=self.timeout_s, name=self._name)
         self.store = PrefixStore(f"heturun/{attempt}", rendezvous.store)
         return self.store

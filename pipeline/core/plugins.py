@@ -118,7 +118,11 @@ def load_plugin(given: str, *, option: str, offered: Mapping[str, Any]) -> Calla
     Raises:
         UserError: as for `load_object`; or the object is not callable, or requires an argument that is not offered.
     """
-    function = load_object(given, option=option)
+    return bind_plugin(load_object(given, option=option), given, option=option, offered=offered)
+
+
+def bind_plugin(function: Any, given: str, *, option: str, offered: Mapping[str, Any]) -> Callable[[], Any]:
+    """Bind an object that `load_object` has returned, as `load_plugin` does."""
     if not callable(function):
         raise UserError(f"{option} {given} is {function!r:.60}; write a function")
     parameters = _parameters(function)

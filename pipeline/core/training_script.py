@@ -1,21 +1,26 @@
 """Recognise a training script by the calls in its source, whatever the file is called.
 
-A training script passes its command line to `parse_resnet` or `parse_bert`, and usually calls `train`. The source is
-parsed and never run: an unknown program could start real work. Calls into modules beside the script are followed, so
-`from train_resnet import main; main()` is a training script too.
+A training script calls `heturun.fit` or `heturun.Pipeline`. Or it passes its command line to `parse_resnet` or
+`parse_bert`, and usually calls `train` or `run_recipe`. The source is parsed and never run: an unknown program could
+start real work. Calls into modules beside the script are followed, so `from train_resnet import main; main()` is a
+training script too.
 """
 
 from __future__ import annotations
 
 import ast
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from pipeline.core.config.base import FIT
+from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 
 TASK_OF_PARSER = {"parse_resnet": "resnet", "parse_bert": "bert"}
+API_CALLS = frozenset({"heturun.fit", "heturun.Pipeline"})
+NOT_OPTIONS = ("model", "data", "val", "loss", "count", "collate", "scheduler", "argv")  # keywords of those calls
 MAX_SOURCE_BYTES = 1_000_000  # larger files on a command line are data
 
 
@@ -25,8 +30,8 @@ class TrainingScript(NamedTuple):
     Attributes:
         position: index of the script in the command; its options follow it.
         path: its source file.
-        tasks: the tasks whose options it parses, "resnet" or "bert".
-        calls_train: whether it calls `train`, which only estimates memory under --dry-run.
+        tasks: the tasks whose options it parses, "resnet", "bert" or "fit".
+        calls_train: whether it calls `train` or the API, which only estimates memory under --dry-run.
     """
 
     position: int
@@ -44,13 +49,75 @@ def find_training_script(command: Sequence[str], directory: Path) -> TrainingScr
         last_parts = {name.rpartition(".")[2] for name in used}
         tasks = frozenset(task for parser, task in TASK_OF_PARSER.items() if parser in last_parts)
         if tasks and last_parts & {"argv", "parse_known_args"}:
-            calls_train = any(name.startswith("pipeline.") and name.endswith(".train") for name in used)
+            calls_train = any(
+                name.startswith(("pipeline.", "heturun.")) and name.endswith((".train", ".run_recipe")) for name in used
+            )
             return TrainingScript(position, path, tasks, calls_train)
+        if used & API_CALLS:
+            return TrainingScript(position, path, frozenset({FIT}), calls_train=True)
     return None
 
 
+class ApiCall(NamedTuple):
+    """What the source shows of a script's first call of `fit` or `Pipeline`.
+
+    Attributes:
+        keywords: option -> its flag as words, for those whose value is a literal or a constant of the module.
+        unknown: the other options; "**" for unpacked ones, or if the call is in another module.
+        has_own_flags: whether it passes `argv=`, so that its command line may hold flags that are not heturun's.
+        reads_command_line: whether heturun's flags may be given there.
+    """
+
+    keywords: Mapping[str, Sequence[str]]
+    unknown: Sequence[str]
+    has_own_flags: bool
+    reads_command_line: bool
+
+
+def read_api_call(path: Path) -> ApiCall:
+    """Read the keyword arguments of the API call in a script."""
+    tree = _parse(path) or ast.Module([], [])
+    imports, constants = _imports(tree), _constants(tree)
+    calls = (node for node in ast.walk(tree) if isinstance(node, ast.Call))
+    call = next((node for node in calls if _resolved(node.func, imports) in API_CALLS), None)
+    if call is None:
+        return ApiCall({}, ["**"], has_own_flags=True, reads_command_line=True)
+    given = {each.arg or "**": each.value for each in call.keywords}
+    keywords, unknown = {}, []
+    for name, node in given.items():
+        try:
+            value = ast.literal_eval(constants.get(node.id, node) if isinstance(node, ast.Name) else node)
+        except (ValueError, TypeError):
+            unknown.append(name)
+            continue
+        if name == "**":
+            unknown.append(name)
+        elif name not in NOT_OPTIONS and value is not None and value is not False:
+            text = ",".join(map(str, value)) if isinstance(value, tuple | list) else str(value)
+            keywords[name] = [option(name)] if value is True else [option(name), text]
+    return ApiCall(keywords, unknown, "argv" in given, not isinstance(given.get("argv"), ast.List | ast.Tuple))
+
+
+def _constants(tree: ast.Module) -> dict[str, ast.expr]:
+    """Return the values of the names that are assigned at the top level, and nowhere else."""
+    stored = [node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)]
+    stored += [node.arg for node in ast.walk(tree) if isinstance(node, ast.arg)]
+    return {
+        target.id: node.value
+        for node in tree.body
+        if isinstance(node, ast.Assign)
+        for target in node.targets
+        if isinstance(target, ast.Name) and stored.count(target.id) == 1
+    }
+
+
+def _resolved(node: ast.expr, imports: Mapping[str, str]) -> str:
+    first, dot, rest = ast.unparse(node).partition(".")
+    return imports.get(first, first) + dot + rest
+
+
 def script_task(path: str | Path) -> str:
-    """Return the task whose options a training script takes, "resnet" or "bert".
+    """Return the task whose options a training script takes: "resnet", "bert" or "fit".
 
     Raises:
         UserError: the file is missing, is not a training script, or parses the options of both tasks.
@@ -70,8 +137,8 @@ def explain_unrecognised(path: Path) -> str:
     if _parse(path) is None:
         return f"{path} cannot be read as Python; run it to see the error"
     return (
-        f"{path} is not a heturun training script: it must pass sys.argv to parse_resnet or parse_bert, "
-        "as train_resnet.py does"
+        f"{path} is not a heturun training script: it must call heturun.fit or heturun.Pipeline, or pass sys.argv to "
+        "parse_resnet or parse_bert, as train_resnet.py does"
     )
 
 
@@ -90,11 +157,10 @@ def _used_names(path: Path, function: str | None, visited: set[tuple[Path, str |
     for node in ast.walk(scope):
         if not isinstance(node, ast.Name | ast.Attribute) or node in fixed_calls:
             continue
-        first, dot, rest = ast.unparse(node).partition(".")
-        name = imports.get(first, first) + dot + rest
+        first, name = ast.unparse(node).partition(".")[0], _resolved(node, imports)
         yield name
         module, _, member = name.rpartition(".")
-        if first in imports and module:
+        if first in imports and module and not name.startswith(("pipeline.", "heturun.")):
             yield from _used_names(_module_file(path.parent, module), member, visited)
         elif function is not None and name in functions:
             yield from _used_names(path, name, visited)

@@ -11,7 +11,7 @@ from pipeline.core.lazy_import import exports
 from pipeline.core.plugins import is_plugin
 from pipeline.core.registry import did_you_mean, load
 from pipeline.errors import UserError
-from pipeline.models.registry import MODELS, find_model
+from pipeline.models.registry import MODELS, TORCHVISION, find_model
 
 if TYPE_CHECKING:
     from pipeline.models.layered import (
@@ -59,8 +59,14 @@ def make_model(name: str, *, example: Tensors | None = None, init_seed: int = 0,
         options: keyword arguments of the model's factory function.
 
     Raises:
-        UserError: the name is unknown.
+        UserError: the name is unknown; `UncutModel` if it gives an ordinary module, as torchvision:NAME does.
     """
+    if name.startswith(TORCHVISION):
+        from pipeline.models.user_model import UncutModel, load_torchvision
+
+        raise UncutModel(
+            f"--model {name} is not a list of blocks; use heturun.cut", load_torchvision(name, options, init_seed)
+        )
     if is_plugin(name):
         from pipeline.models.user_model import load_user_model
 

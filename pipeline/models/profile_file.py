@@ -108,12 +108,14 @@ class ProfiledData:
     Attributes:
         dtypes: the dtype of each input, such as "float32".
         places: the number of parallel text streams for a stateful language model, else 0.
+        tied: the tied parameters of a model that the settings alone cannot rebuild; None for any other model.
     """
 
     dtypes: tuple[str, ...]
     num_classes: int | None = None
     vocab_size: int | None = None
     places: int = 0
+    tied: tuple[TiedSize, ...] | None = None
 
 
 @dataclass(frozen=True)
@@ -288,6 +290,7 @@ def device_values(device: DeviceCosts) -> dict[str, Any]:
     }
     if device.data is not None:
         data = asdict(device.data) | {"dtypes": list(device.data.dtypes)}
+        data["tied"] = None if data["tied"] is None else list(data["tied"])
         known["data"] = {key: value for key, value in data.items() if value is not None}
     return {"conditions": asdict(device.conditions), "costs": costs} | {key: known[key] for key in known if known[key]}
 
@@ -362,7 +365,15 @@ def _read_data(given: JsonFields, num_inputs: int) -> ProfiledData:
     if len(dtypes) != num_inputs:
         raise given.error(f"{len(dtypes)} dtypes for {num_inputs} inputs")
     places = given.optional_count("places") or 0
-    return ProfiledData(dtypes, given.optional_count("num_classes"), given.optional_count("vocab_size"), places)
+    tied = tuple(map(_read_tied, given.array("tied"))) if "tied" in given else None
+    return ProfiledData(dtypes, given.optional_count("num_classes"), given.optional_count("vocab_size"), places, tied)
+
+
+def _read_tied(raw: Any) -> TiedSize:
+    tie = JsonFields(raw, "tied", _keys(TiedSize))
+    return TiedSize(
+        tie.text("owner"), tie.text("borrower"), tie.count("nbytes"), tie.text("name"), tie["frozen"] is True
+    )
 
 
 def _read_cost(raw: Any, where: str) -> BlockCost:

@@ -182,6 +182,7 @@ MODELS: dict[str, Model] = {
     "bert": Model(home=_BERT, help="BERT with the shape in `config`: a name, a JSON file, or JSON"),
     "mlp": Model(home="pipeline.models.mlp:mlp", help="equal linear layers, for benches and tests"),
 }
+TORCHVISION = "torchvision:"  # the prefix of torchvision's own classification models
 SMALL = 64  # pixels; images up to this side get a stem without downsampling
 
 
@@ -225,7 +226,7 @@ class ModelNames(FilteredNames[Model]):
     """Filtered model names, which also contain the unlisted members of a listed family."""
 
     def __contains__(self, name: object) -> bool:
-        model = find_model(str(name))
+        model = MODELS["resnet18"] if str(name).startswith(TORCHVISION) else find_model(str(name))
         return model is not None and self._predicate(model)
 
 
@@ -236,5 +237,7 @@ def models_of(task: str) -> Collection[str]:
 
 def options_of(name: str) -> tuple[str, ...]:
     """Return the options that are passed to a model; a plugin is offered those of all models."""
+    if name.startswith(TORCHVISION):
+        return ()
     model = find_model(name)
     return model.options if model else tuple({name: None for each in MODELS.values() for name in each.options})

@@ -9,6 +9,7 @@
 
 On the left a worker builds its own blocks only. On the right it builds the whole model once and keeps its own blocks.
 Either way no weight depends on the partition. A list of modules or a `LayeredModel` is accepted too.
+Any other `nn.Module` is raised in an `UncutModel`, for the caller to cut.
 """
 
 from __future__ import annotations
@@ -23,12 +24,58 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from pipeline.core.plugins import load_plugin
+from pipeline.core.plugins import bind_plugin, load_object
+from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
+from pipeline.models.global_rng import seeded
 from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.models.model_function import ModelFunction
+from pipeline.models.registry import TORCHVISION
 
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+
+
+class UncutModel(UserError):
+    """--model gives an ordinary module, which becomes blocks only when it is cut together with its loss."""
+
+    def __init__(self, message: str, module: nn.Module) -> None:
+        super().__init__(message)
+        self.module = module
+
+
+def load_torchvision(given: str, options: Mapping[str, Any], seed: int) -> nn.Module:
+    """Build torchvision:NAME with random weights, for `num_classes` and `image_size`, and without auxiliary heads.
+
+    Raises:
+        UserError: torchvision has no such classification model, or none for this image size.
+    """
+    from torchvision import models
+
+    name, names = given.removeprefix(TORCHVISION), models.list_models(models)
+    if name not in names:
+        raise UserError(f"--model {given}: torchvision has no such classifier{did_you_mean(name, names)}")
+    side = options.get("image_size") or 224
+    arguments = {"num_classes": options["num_classes"]} if options.get("num_classes") else {}
+    arguments |= {"image_size": side} if name.startswith("vit_") else {}
+    arguments |= {"aux_logits": False, "init_weights": True} if name in ("googlenet", "inception_v3") else {}
+    try:
+        with seeded(seed), torch.no_grad():
+            model: nn.Module = models.get_model(name, **arguments)
+            model.eval()(torch.zeros(1, 3, side, side))
+    except (AssertionError, RuntimeError, ValueError) as error:
+        raise UserError(
+            f"--model {given} does not take images of {side} pixels ({error}); give another --image-size, such as 224"
+        ) from None
+    return model.train()
+
+
+def _load(given: str, options: Mapping[str, Any]) -> Callable[[], Any]:
+    found = load_object(given, option="--model")
+    return (
+        (lambda: found)
+        if isinstance(found, nn.Module)
+        else bind_plugin(found, given, option="--model", offered=options)
+    )
 
 
 def load_user_model(given: str, *, example: Tensors | None, options: Mapping[str, Any], seed: int = 0) -> LayeredModel:
@@ -41,7 +88,7 @@ def load_user_model(given: str, *, example: Tensors | None, options: Mapping[str
     Raises:
         UserError: the function does not exist, or returns an unsupported value.
     """
-    load = partial(load_plugin, given, option="--model", offered=options)
+    load = partial(_load, given, options)
     function = ModelFunction(load, partial(_blocks, given), seed=seed)
     made, found = function.call()
     blocks = tuple(replace(block, build=partial(function.build, index)) for index, block in enumerate(found))
@@ -75,10 +122,11 @@ def _blocks(given: str, made: Any) -> Sequence[Block]:
     if parts and all(callable(part) and not isinstance(part, nn.Module) for part in parts):
         return [Block(str(i), f"{i}.", partial(_built, given, i, part)) for i, part in enumerate(parts)]
     shown = f"a {type(made).__name__}" if isinstance(made, nn.Module) else f"{made!r:.60}"
-    raise UserError(
-        f"--model {given} gives {shown}; give a list of functions that build a block each, an nn.Sequential, "
+    message = (
+        f"--model {given} gives {shown}; give a list of functions that build a block each, an nn.Module, "
         "or a LayeredModel"
     )
+    raise UncutModel(message, made) if isinstance(made, nn.Module) else UserError(message)
 
 
 def _built(given: str, index: int, build: Callable[[], Any]) -> nn.Module:
@@ -103,9 +151,10 @@ def _check_is_only_a_container(given: str, made: nn.Module) -> None:
         what = "hooks around its forward"
     else:
         return
-    raise UserError(
-        f"--model {given} gives a {type(made).__name__} with {what}, which cannot be split between its children; move "
-        "that code into a child of a plain nn.Sequential, or return [model] to train it as one block"
+    raise UncutModel(
+        f"--model {given} gives a {type(made).__name__} with {what}, which cannot be split between its children; "
+        "use heturun.cut",
+        made,
     )
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import NAMES, flag
 from pipeline.core.options.value_parsers import parse_bandwidth, parse_batch_size
+from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
 
 
@@ -58,6 +59,9 @@ class TrainingConfig(Config):
     batch_sizes: tuple[int, ...] | None = None
     accumulate: int = flag(1, "gradient accumulation: batches per optimiser step", metavar="K", ge=1)
     max_steps: int | None = flag(None, "stop after this many optimiser steps", ge=1)
+    loss: str | None = flag(
+        None, "loss function (model, (input, label)) -> mean, in place of the cross-entropy", metavar="FILE.py:NAME"
+    )
     top_k: int | None = flag(None, "also report top-K accuracy", metavar="K", ge=2, tasks=("resnet",))
     validate_every: int = flag(1, "epochs between validations; 0: never", ge=0)
     evaluate: bool = flag(False, "only validate the weights of --resume or --init, without training")
@@ -72,6 +76,10 @@ class TrainingConfig(Config):
             object.__setattr__(self, "batch_sizes", tuple(given))
             object.__setattr__(self, "batch_size", max(given, default=0))
         super().__post_init__()
+        if self.loss is not None and not is_plugin(self.loss):
+            raise UserError(f"--loss {self.loss}: expected FILE.py:NAME, a function (model, batch) -> loss")
+        if self.loss is not None and self.top_k is not None:
+            raise UserError("--top-k with --loss: return (loss, {name: mean}) from the loss function instead")
         if self.batch_sizes is not None and min(self.batch_sizes, default=0) < 1:
             raise UserError(f"--batch-size {self.batch_size_text}: expected 1 or more for each pipeline")
         if self.batch_sizes is not None and max(self.batch_sizes) != self.batch_size:

@@ -78,6 +78,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "log_level": None,
         "grace": None,
         "device": None,
+        "loss": None,
         "tf32": "cudnn",
         "cudnn_benchmark": "off",
         "momentum_order": None,  # "after": `sync` was stored as ef_sgd for ef_sign_sgd, too

@@ -22,6 +22,7 @@ import torch.distributed as dist
 
 from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.world import World
+from pipeline.core.config.base import FIT
 from pipeline.core.log import get_logger
 from pipeline.models.partition import block_table
 from pipeline.models.profile_file import (
@@ -46,7 +47,9 @@ from pipeline.models.profiler import (
     measure_passes,
     profile_blocks,
     relative_spread,
+    tied_size,
 )
+from pipeline.models.replay.cut import CutModel
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.reducer import DEFAULT_BUCKET_BYTES, GradientReducer
 from pipeline.settings import Settings
@@ -127,7 +130,10 @@ def device_passes(settings: Settings, task: Task, device: torch.device, host: st
     optional = {
         name: getattr(task.train, name, None) for name in ("num_classes", "vocab_size", "places")
     }  # all optional
-    data = ProfiledData(dtypes, **{name: int(value) for name, value in optional.items() if value is not None})
+    tied = tied_size(task.model) if settings.task == FIT or isinstance(task.model, CutModel) else None
+    data = ProfiledData(
+        dtypes, **{name: int(value) for name, value in optional.items() if value is not None}, tied=tied
+    )
     return [DeviceCosts(conditions, tuple(costs), host, device_memory(device), data=data) for costs in passes]
 
 

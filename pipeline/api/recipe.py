@@ -1,0 +1,83 @@
+"""`heturun.run_recipe`: the frame of a training script whose model and data are chosen by flags."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from pipeline import datasets
+from pipeline.api.recipe_loss import task_with_loss, task_with_module
+from pipeline.cluster.world import join_world, report_failures
+from pipeline.models import make_model
+from pipeline.models.criterion import Criterion
+from pipeline.models.user_model import UncutModel
+from pipeline.settings import Settings
+from pipeline.train.emulated import make_emulated
+from pipeline.train.plan import Task
+from pipeline.train.run import deadline, say_on_rank_zero, train, use_threads
+
+Load = Callable[..., datasets.Splits]  # `datasets.load`, with the arguments that the settings and the job determine
+
+
+def run_recipe(
+    settings: Settings,
+    load_data: Callable[[Settings, Load], datasets.Splits],
+    make_task: Callable[[Settings, datasets.Splits], Task],
+    *,
+    directory: Path,
+) -> None:
+    """Join the job, load the data, build the task and train it. Also serves --emulate and --test-io.
+
+    Args:
+        load_data: calls its second argument with the further keywords of `datasets.load`.
+        directory: where device_list.py is.
+
+    Raises:
+        SystemExit: after one line and with status 2 for a usage error, with status 1 for any other.
+    """
+    with report_failures():
+        world = join_world(settings.placement, timeout_s=deadline(settings), directory=directory)
+        world.select_device(settings.device)
+        use_threads(world)
+        if settings.emulate:
+            train(settings, make_emulated(settings, stages=world.num_stages, pipelines=world.num_pipelines), world)
+            return
+        streams = {"batch_size": settings.batch_size, "pipelines": world.num_pipelines}
+        load = partial(
+            datasets.load,
+            settings.dataset,
+            data_dir=settings.data,
+            seed=settings.seed,
+            validation=settings.validate_every > 0 or settings.evaluate,
+            warn=say_on_rank_zero(world),
+            **(streams if settings.task == "bert" else {}),
+        )
+        splits = load_data(settings, load)
+        if not settings.test_io:
+            train(settings, make_task(settings, splits), world)
+        elif world.rank == 0:
+            workers, lines = settings.workers or 0, settings.disp_batches
+            datasets.test_io(splits.train, batch_size=settings.batch_size, workers=workers, disp_batches=lines)
+
+
+def recipe_task(settings: Settings, splits: datasets.Splits, criterion: Criterion, **model_options: Any) -> Task:
+    """Return the task of --model on these data, with `criterion` unless --loss replaces it.
+
+    An `nn.Module` that is more than a sequence of its children is cut as by `heturun.cut`.
+
+    Args:
+        model_options: for the model's factory function.
+
+    Raises:
+        UserError: the model or the loss cannot be loaded, or do not fit the data.
+    """
+    try:
+        model = make_model(settings.model, example=splits.train.inputs[0], init_seed=settings.seed, **model_options)
+    except UncutModel as uncut:
+        module = uncut.module
+    else:
+        task = Task(model=model, criterion=criterion, train=splits.train, val=splits.val)
+        return task if settings.loss is None else task_with_loss(task, settings.loss)
+    return task_with_module(module, splits, criterion, settings.loss)
