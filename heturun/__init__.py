@@ -11,13 +11,15 @@ from pipeline.core.version import VERSION as __version__
 if TYPE_CHECKING:
     from pipeline.api.cut import cut
     from pipeline.api.fit import fit
+    from pipeline.api.loop import Pipeline
     from pipeline.api.recipe import recipe_task, run_recipe
     from pipeline.api.result import Result
 
-__all__ = ["Result", "__version__", "cut", "fit", "recipe_task", "run_recipe"]
+__all__ = ["Pipeline", "Result", "__version__", "cut", "fit", "recipe_task", "run_recipe"]
 __getattr__ = exports(
     __name__,
     {
+        "Pipeline": "pipeline.api.loop",
         "Result": "pipeline.api.result",
         "cut": "pipeline.api.cut",
         "fit": "pipeline.api.fit",

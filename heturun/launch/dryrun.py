@@ -13,8 +13,7 @@ import sys
 
 from heturun.agent.main import explain_spawn_error
 from heturun.launch.hosts import is_local_without_dns
-from heturun.launch.process_plan import ProcessPlan, shown, value_of
-from heturun.launch.script_options import with_variable_flags
+from heturun.launch.process_plan import ProcessPlan, shown
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import ADDED_ARGS, arguments_in
 from pipeline.core.io.formatting import align_columns
@@ -52,8 +51,7 @@ def memory(plan: ProcessPlan) -> int:
     changes = {**plan.env, **first.env, "MASTER_ADDR": "127.0.0.1", "HETURUN_CONTROL": None}
     if not any(is_local_without_dns(node.host, node.address) for node in plan.nodes if node.host == first.host):
         changes["HETURUN_ELSEWHERE"] = "1"  # rank 0 is remote, so this machine's memory is irrelevant
-    has_placement = value_of(with_variable_flags(plan.command, plan.env), "--placement") is not None
-    flags = [*(() if has_placement else plan.complete_command[len(plan.command) :]), "--dry-run"]
+    flags = [*plan.complete_command[len(plan.command) :], "--dry-run"]
     if FIT in script.tasks:
         changes[ADDED_ARGS], flags = shlex.join([*arguments_in(plan.env, ADDED_ARGS), *flags]), []
     env = {name: value for name, value in {**os.environ, **changes}.items() if value is not None}

@@ -21,6 +21,7 @@ from heturun.launch.allocation import Allocation, fits_exactly, on_allocation, w
 from heturun.launch.cluster_config import LOCAL, Cluster, Node
 from heturun.launch.roles import Helper, helpers_of
 from pipeline.cluster.channel import LOST_S, OUTAGE_S
+from pipeline.core.extra_arguments import USER_ARGS, arguments_in
 from pipeline.core.options.flags import option
 from pipeline.core.server_ring import check_server_replicas
 from pipeline.core.training_script import TrainingScript, find_training_script
@@ -132,10 +133,11 @@ class ProcessPlan:
     @property
     def complete_command(self) -> tuple[str, ...]:
         """The command with an explicit --placement, for processes that heturun does not start itself."""
-        if self.placement is None or self.training_script is None or value_of(self.command, "--placement") is not None:
+        flags = [*arguments_in(self.env, USER_ARGS), *self.command]
+        if self.placement is None or self.training_script is None or value_of(flags, "--placement") is not None:
             return self.command
         gpu_shape = self.placement.is_shape and self.placement.rows[0][0].kind == "gpu"  # a bare shape means CPUs
-        device = ("--device", "cuda") if gpu_shape and value_of(self.command, "--device") is None else ()
+        device = ("--device", "cuda") if gpu_shape and value_of(flags, "--device") is None else ()
         return (*self.command, "--placement", self.placement.name, *device)
 
     def worlds(self) -> tuple[tuple[Process, ...], ...]:

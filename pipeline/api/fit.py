@@ -58,8 +58,8 @@ def fit(
 ) -> Result:
     """Train an unchanged model. Every rank calls this with its own copy of the model and of the data.
 
-    In one process, `model` then holds the trained weights. On several ranks it holds those of the rank's own stage,
-    and the others are on the meta device; `Result.export` writes all of them.
+    In one process, or with one stage, `model` then holds the trained weights. Otherwise it holds those of the rank's
+    own stage, and the others are on the meta device; `Result.export` writes all of them.
 
     Args:
         data, val: map-style or iterable data sets of dicts or tuples, for training and validation.
@@ -169,13 +169,13 @@ class _FitHooks(RunHooks):
         share_initial_weights(self._blocks, collectives)
 
     def after_load(self, trainer: Trainer) -> None:
-        if self._one_process or self.module is None or not isinstance(self._blocks, CutModel):
+        holds_all = self._one_process or trainer.world.num_stages == 1
+        if holds_all or self.module is None or not isinstance(self._blocks, CutModel):
             return
         if not self._on_meta:
             release_weights(self.module, self._blocks)
-        if trainer.world.num_stages > 1:
-            _PARTIAL.add(self.module)
-            logger.info("each rank keeps only its stage of the model; result.export() writes all weights")
+        _PARTIAL.add(self.module)
+        logger.info("each rank keeps only its stage of the model; result.export() writes all weights")
 
     def finish(self, trainer: Trainer) -> None:
         self.steps = trainer.step_schedule.updates_after(trainer.batches)

@@ -57,18 +57,21 @@ def _source_of(model: LayeredModel) -> nn.Module:
 
 
 def _tensors_of(model: nn.Module) -> dict[str, Tensor]:
-    """Return the parameters, the buffers, and the tensors in plain attributes, unless they have no values yet."""
+    """Return the parameters, the buffers, and the tensors in plain attributes."""
     return {
         f"{path}.{name}".lstrip("."): value
         for path, module in model.named_modules()
         for name, value in {**vars(module), **module._buffers, **module._parameters}.items()
-        if isinstance(value, Tensor) and not value.is_meta and value.layout is torch.strided and value.numel()
+        if isinstance(value, Tensor) and value.layout is torch.strided and value.numel()
     }
 
 
 def _copy_first(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> None:
     mine = {
-        name: [f"{tensor.dtype} {tuple(tensor.shape)}", zlib.crc32(as_bytes(tensor).numpy().data)]
+        name: [
+            f"{tensor.dtype} {tuple(tensor.shape)}",
+            None if tensor.is_meta else zlib.crc32(as_bytes(tensor).numpy().data),
+        ]
         for name, tensor in tensors.items()
     }
     first, *others = gather_values(mine, group)
@@ -80,7 +83,8 @@ def _copy_first(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> None
                     f"the models differ: {name} is {one} on one rank, {another} on another; build the same on all"
                 )
     for name in first:
-        if any(other[name] != first[name] for other in others):
+        checksums = {each[name][1] for each in (first, *others)}
+        if len(checksums) > 1 and None not in checksums:  # a tensor on the meta device is read from `init`
             value = tensors[name].detach().cpu().contiguous()
             dist.broadcast(as_bytes(value), src=dist.get_global_rank(group, 0), group=group)
             tensors[name].data.copy_(value)
@@ -89,7 +93,11 @@ def _copy_first(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> None
 def _check_same_constants(model: nn.Module, collectives: Collectives) -> None:
     """Refuse random tensors outside the state dict, which elastic replicas cannot copy from each other."""
     state = {name for name, _ in named_state(model)}
-    mine = {name: _checksum(tensor) for name, tensor in _tensors_of(model).items() if name not in state}
+    mine = {
+        name: _checksum(tensor)
+        for name, tensor in _tensors_of(model).items()
+        if name not in state and not tensor.is_meta
+    }
     reference = collectives.reference_value(mine)
     differing = (name for name in mine if not math.isclose(mine[name], reference.get(name, 0.0), rel_tol=TOLERANCE))
     problem = collectives.first_problem(next(differing, None))

@@ -312,9 +312,9 @@ class World:
         self.address, self.job_key = rendezvous.address, rendezvous.key
         attempt = "0"
         if self.identity.external_store:  # torchrun's store outlives a restart
-            rounds = PrefixStore("heturun/rounds{run}", rendezvous.store)
+            rounds = PrefixStore(f"heturun/rounds{run}", rendezvous.store)
             attempt = agree_on_round(rounds, self.rank, self.size, timeout_s=self.timeout_s, name=self._name)
-        self.store = PrefixStore(f"heturun/{attempt}", rendezvous.store)
+        self.store = PrefixStore(f"heturun/{attempt}{run}", rendezvous.store)
         return self.store
 
     def _peer_info(self) -> PeerInfo:
