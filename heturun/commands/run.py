@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING
 
 from heturun.commands import COMMANDS
 from pipeline.cluster.slurm_env import in_job, step_tasks
+from pipeline.core.config.output import GRACE_VARIABLE
+from pipeline.core.extra_arguments import USER_ARGS
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, MAX_TIMEOUT_S, check_limit
 from pipeline.core.options.argparser import Parser
 from pipeline.core.registry import did_you_mean
@@ -59,7 +61,7 @@ def parser() -> Parser:
     add("-i", "--identity", "--identify", type=Path, metavar="KEYFILE", help="ssh private key for remote hosts")
 
     add = result.add_argument_group("fault tolerance").add_argument
-    add("--max-restarts", type=int, default=0, metavar="N", help="elastic jobs: restarts per pipeline (default: 0)")
+    add("--max-restarts", type=int, metavar="N", help="elastic jobs: restarts per pipeline (default: 0; k8s: 6)")
     add("--min-replicas", type=int, metavar="N", help="elastic jobs: fail with fewer than N pipelines (default: 1)")
     add("--grace", type=float, metavar="S", help="seconds allowed for saving after SIGTERM or SIGUSR1 (default: 25)")
     add("--timeout", type=float, metavar="S", help="seconds to wait for a peer and for startup (startup default: 60)")
@@ -75,6 +77,12 @@ def parser() -> Parser:
         "a Slurm job slurm, or local with -w; elsewhere mpi if Open MPI is installed, else local or ssh",
     )
     add("--print", choices=("k8s", "slurm"), help="print a Kubernetes manifest or a Slurm batch script; start nothing")
+
+    add = result.add_argument_group("Kubernetes, with --print k8s").add_argument
+    add("--image", metavar="NAME", help="the pods' image (default: heturun:latest, built from the Dockerfile)")
+    add("--volume", action="append", metavar="CLAIM:PATH", help="mount a PersistentVolumeClaim; repeatable")
+    add("--pod-cpus", metavar="N", help="cores that a pod requests (default: 1 per CPU worker, 4 per GPU worker)")
+    add("--pod-memory", metavar="SIZE", help="memory that a pod requests (default: 2Gi and 8Gi per such worker)")
     return result
 
 
@@ -82,12 +90,7 @@ def main(argv: Sequence[str]) -> int:
     """Run a job; return 0, the exit status of the first failing rank, or 128 + signal."""
     options, plan = planned(argv)
     if options.print == "k8s":
-        from heturun.launch.backends.kubernetes import check_options, manifest
-
-        check_options(vars(options))
-        env = {**plan.cluster.env, **_given_environment(options.env, os.environ)}
-        env |= {"HETURUN_TIMEOUT": f"{options.timeout:g}"} if options.timeout else {}
-        print(manifest(plan, env=env, key=secrets.token_hex(32)), end="", flush=True)
+        _print_manifest(options, plan)
         return 0
     if options.print == "slurm":
         from heturun.launch.backends.slurm_script import batch_script
@@ -110,8 +113,30 @@ def main(argv: Sequence[str]) -> int:
         timeout_s=options.timeout,
         log_dir=options.log_dir,
         min_replicas=options.min_replicas,
-        max_restarts=options.max_restarts,
+        max_restarts=options.max_restarts or 0,
     )
+
+
+def _print_manifest(options: argparse.Namespace, plan: ProcessPlan) -> None:
+    """Print the Kubernetes manifest, and its notes on stderr, so that they show when the output goes to kubectl."""
+    from heturun.launch.backends.kubernetes import PodOptions, check_options, manifest
+
+    check_options(vars(options))
+    env = {name: value for name in (USER_ARGS, GRACE_VARIABLE) if (value := plan.env.get(name))}
+    env |= {**plan.cluster.env, **_given_environment(options.env, os.environ)}
+    env |= {"HETURUN_TIMEOUT": f"{options.timeout:g}"} if options.timeout else {}
+    pods = PodOptions(
+        image=options.image,
+        volumes=options.volume or (),
+        cpus=options.pod_cpus,
+        memory=options.pod_memory,
+        max_restarts=options.max_restarts,
+        forwarded=[text for text in options.env if "=" not in text],
+    )
+    text, notes = manifest(plan, env=env, key=secrets.token_hex(32), options=pods)
+    print(text, end="", flush=True)
+    for note in notes:
+        print(f"heturun: {note}", file=sys.stderr)
 
 
 def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
@@ -297,6 +322,11 @@ def _check(options: argparse.Namespace) -> None:
     check_limit("--grace", options.grace or 0, MAX_TIMEOUT_S)
     if options.identity is not None and not options.identity.is_file():
         raise UserError(f"-i {options.identity}: no such file; give the private key, e.g. ~/.ssh/id_ed25519")
+    for name in ("image", "volume", "pod_cpus", "pod_memory"):
+        if getattr(options, name) is not None and options.print != "k8s":
+            raise UserError(
+                f"--{name.replace('_', '-')} has an effect only with --print k8s; add that, or leave it out"
+            )
     if options.command in ([], ["--"]):
         raise UserError("nothing to run; put the command after the options, e.g. python3 train_resnet.py")
 
@@ -304,7 +334,7 @@ def _check(options: argparse.Namespace) -> None:
 def _check_pipelines(options: argparse.Namespace, pipelines: int) -> None:
     if options.min_replicas is not None and not 1 <= options.min_replicas <= pipelines:
         raise UserError(f"--min-replicas {options.min_replicas}: expected 1 to {pipelines}, the pipelines of this job")
-    if options.max_restarts < 0:
+    if (options.max_restarts or 0) < 0:
         raise UserError(f"--max-restarts {options.max_restarts}: expected 0 or more")
 
 

@@ -1,31 +1,53 @@
-"""The Kubernetes manifest of `--print k8s`: one pod per host, with torchrun starting the processes.
+"""The Kubernetes manifest of `--print k8s`: one pod per host, whose workers `heturun.launch.pod` runs.
 
-Secret    the job's key
-Service   headless, so that pods have DNS names: heturun-a1b2c3-0.heturun-a1b2c3 is the first
-Job       indexed: pod i runs the processes of host i; all pods stop when one fails
+Secret                  the job's key, and the variables that hold credentials
+Service                 headless, so that pods have DNS names: heturun-a1b2c3-0.heturun-a1b2c3 is the first
+PersistentVolumeClaim   for --checkpoint, unless a --volume holds that directory
+Job                     indexed: pod i runs the workers of host i; if one pod is lost, all fail and are replaced
+
+All have one label, by which they are deleted: a printed object cannot name the Job as its owner, which has no UID yet.
 """
 
 from __future__ import annotations
 
+import math
+import posixpath
 import re
+import shlex
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from hashlib import sha256
-from itertools import groupby
-from typing import Any
+from itertools import chain
+from pathlib import PurePosixPath
+from typing import Any, NamedTuple
 
 import yaml
 
-from heturun.launch.process_plan import ProcessPlan, shown
+from heturun.launch.process_plan import Process, ProcessPlan, shown, value_of
+from heturun.launch.script_options import with_variable_flags
+from pipeline.core.config.base import FIT
+from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
+from pipeline.core.extra_arguments import ADDED_ARGS, arguments_in
+from pipeline.core.training_script import read_api_call
 from pipeline.errors import UserError
+from pipeline.placement import Device, Placement
 
 IMAGE = "heturun:latest"  # built from the project's Dockerfile
-PORT = 29500
-UNSUPPORTED_OPTIONS = {  # heturun options that torchrun cannot honour, and the alternative
-    "max_restarts": "a lost pod ends the job; leave it out, and give the training --checkpoint and --resume",
-    "min_replicas": "pass it to the training script instead",
+WORKING_DIRECTORY = "/heturun"  # of that image
+LABEL = "app.kubernetes.io/instance"
+PORT = 29400
+RESTARTS = 6
+CHECKPOINT_STORAGE = "50Gi"
+EXIT_S = 5  # what a pod needs to exit after the workers' grace
+CPU_WORKER, GPU_WORKER = (1, 2), (4, 8)  # cores and GiB requested for each worker
+USAGE_ERROR = 2
+UNSUPPORTED_OPTIONS = {  # heturun options that pods cannot honour, and the alternative
+    "min_replicas": "a lost pod restarts the whole job; leave it out",
     "log_dir": "kubectl logs shows what each pod has printed; leave it out",
 }
+_CREDENTIAL_NAME = re.compile(r"TOKEN(?!IZER)|SECRET|PASS(WORD|WD|PHRASE)|CREDENTIAL|AUTH|KEY", re.IGNORECASE)
+_CREDENTIAL_URL = re.compile(r"://[^/\s]*@")
 
 
 class _QuotedText(str):
@@ -50,6 +72,44 @@ def _unexpanded(text: str) -> str:
     return re.sub(r"\$\$+|\$(?=\()", lambda dollars: 2 * dollars[0], text)
 
 
+@dataclass(frozen=True, kw_only=True)
+class PodOptions:
+    """The launcher's options for the manifest; None selects the default.
+
+    Attributes:
+        volumes: existing claims to mount, as CLAIM:PATH.
+        cpus, memory: the requests of each pod, as Kubernetes quantities.
+        forwarded: variables that `--env NAME` took from the shell; they are treated as credentials.
+    """
+
+    image: str | None = None
+    volumes: Sequence[str] = ()
+    cpus: str | None = None
+    memory: str | None = None
+    max_restarts: int | None = None
+    forwarded: Collection[str] = ()
+
+    def __post_init__(self) -> None:
+        if self.image is not None and not re.fullmatch(r"\S+", self.image):
+            raise UserError(f"--image {self.image!r}: expected a name such as registry.example.org/heturun:1")
+        if self.cpus is not None and not re.fullmatch(r"(?=.*[1-9])([0-9]+m|[0-9]+(\.[0-9]+)?)", self.cpus):
+            raise UserError(f"--pod-cpus {self.cpus}: expected cores above 0, such as 8 or 500m")
+        if self.memory is not None and not re.fullmatch(r"(?=.*[1-9])[0-9]+(\.[0-9]+)?[MGT]i?", self.memory):
+            raise UserError(f"--pod-memory {self.memory}: expected a size above 0 with a unit, such as 64Gi or 512Mi")
+
+
+class Manifest(NamedTuple):
+    """The YAML text, and what the user should know about it."""
+
+    text: str
+    notes: tuple[str, ...]
+
+
+class _Mount(NamedTuple):
+    claim: str
+    path: str
+
+
 def check_options(options: Mapping[str, Any]) -> None:
     """Raise `UserError` for an option that has no effect in pods."""
     for name, instead in UNSUPPORTED_OPTIONS.items():
@@ -57,76 +117,245 @@ def check_options(options: Mapping[str, Any]) -> None:
             raise UserError(f"--print k8s cannot be combined with --{name.replace('_', '-')}: {instead}")
 
 
-def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str) -> str:
-    """Return the manifest as YAML.
+def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str, options: PodOptions) -> Manifest:
+    """Return the manifest of a job.
 
     Args:
         env: variables for every process.
         key: the job's key in hexadecimal.
 
     Raises:
-        UserError: the hosts have different process counts, or a host's ranks are not consecutive.
+        UserError: the hosts have different process counts, or the command could not be started a second time.
     """
+    command, added = _restartable_command(plan)
+    plan = _with_cuda_devices(replace(plan, command=_with_all_flags(plan)))  # this command is only read
+    pods, env = _pods(plan), {**env, **added}
+    name = f"heturun-{sha256(key.encode()).hexdigest()[:6]}"  # unique, so that jobs can coexist
+    hidden = {each: value for each, value in env.items() if each in options.forwarded or _is_credential(each, value)}
+    public = {each: value for each, value in env.items() if each not in hidden and each != "HETURUN_KEY"}
+    if plan.placement is not None:
+        public["HETURUN_PLACEMENT"] = with_pod_gpus(plan.placement).to_json()
+    mounts, checkpoint = _mounts(options.volumes), value_of(plan.command, "--checkpoint")
+    secrets = {_QuotedText(each): _QuotedText(value) for each, value in {**hidden, "HETURUN_KEY": key}.items()}
+    service = {"clusterIP": "None", "publishNotReadyAddresses": True, "selector": {"job-name": name}}
+    objects = [_object("v1", "Secret", name, stringData=secrets), _object("v1", "Service", name, spec=service)]
+    if checkpoint is not None and not _is_mounted(checkpoint, mounts):
+        mounts.append(_Mount(name, _in_pod(checkpoint)))
+        access = "ReadWriteMany" if len(pods) > 1 else "ReadWriteOnce"
+        claim = {"accessModes": [access], "resources": {"requests": {"storage": CHECKPOINT_STORAGE}}}
+        objects.append(_object("v1", "PersistentVolumeClaim", name, spec=claim))
+    template = {"metadata": {"labels": {LABEL: name}}, "spec": _pod(plan, command, name, public, mounts, options)}
+    restarts = RESTARTS if options.max_restarts is None else options.max_restarts
+    objects.append(_object("batch/v1", "Job", name, spec={**_job(len(pods), restarts), "template": template}))
+    kinds = [each["kind"].lower() for each in reversed(objects)]
+    delete = f"to delete the job: kubectl delete {','.join(kinds)} -l {LABEL}={name}"
+    keep = ["that deletes the checkpoints too; to keep them, leave out persistentvolumeclaim"] * (len(objects) > 3)
+    documents = (yaml.dump(each, Dumper=_ManifestDumper, sort_keys=False, width=math.inf) for each in objects)
+    text = "".join(f"# {line}\n" for line in (delete, *keep)) + "---\n".join(documents)
+    return Manifest(text, (*_notes(plan, pods, mounts), delete, *keep))
+
+
+def with_pod_gpus(placement: Placement) -> Placement:
+    """Renumber each host's GPUs from 0, as a pod sees those that it was given."""
+    used = {device for row in placement.rows for device in row if device.kind == "gpu"}
+
+    def renumber(device: Device) -> Device:
+        before = sum(other.host == device.host and other.index < device.index for other in used)
+        return replace(device, index=before) if device.kind == "gpu" else device
+
+    return replace(placement, rows=tuple(tuple(map(renumber, row)) for row in placement.rows))
+
+
+def _with_cuda_devices(plan: ProcessPlan) -> ProcessPlan:
+    """Give each worker a GPU under `--device cuda`, if neither a layout nor the cluster file has named its device."""
+    if value_of(plan.command, "--device") != "cuda":
+        return plan
+    workers = (replace(p, device=f"gpu{p.local_rank}") if p.device == "-" else p for p in plan.processes)
+    return replace(plan, processes=tuple(workers))
+
+
+def _pods(plan: ProcessPlan) -> list[tuple[Process, ...]]:
+    """Return the workers of each pod; pod 0 has rank 0."""
     on_host = Counter(process.host for process in plan.processes)
     if len(set(on_host.values())) > 1:
         counts = ", ".join(f"{host} {count}" for host, count in on_host.items())
         raise UserError(f"--print k8s: every host needs the same number of processes, but found {counts}")
-    if len(list(groupby(process.host for process in plan.processes))) > len(on_host):
+    if plan.server_copies > 1:
         raise UserError(
-            "--print k8s: a pod's ranks must be consecutive, but this layout has pipelines that cross hosts; give a "
-            "--placement in which every pipeline stays on its host"
+            f"--print k8s: --server-replicas {plan.server_copies} needs several parameter servers, but pod 0 runs the "
+            "only one; leave it out"
         )
-    name = f"heturun-{sha256(key.encode()).hexdigest()[:6]}"  # unique, so that jobs can coexist
-    meta = {"name": name}
-    secret = {"apiVersion": "v1", "kind": "Secret", "metadata": meta, "stringData": {"HETURUN_KEY": _QuotedText(key)}}
-    service = {
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": meta,
-        "spec": {"clusterIP": "None", "publishNotReadyAddresses": True, "selector": {"job-name": name}},
-    }
-    pods = len(on_host)
-    job = {
-        "apiVersion": "batch/v1",
-        "kind": "Job",
-        "metadata": meta,
-        "spec": {
-            "completionMode": "Indexed",
-            "completions": pods,
-            "parallelism": pods,
-            "backoffLimit": 0,
-            "template": {"spec": _pod(plan, env, name, pods=pods, each=len(plan.processes) // pods)},
+    return [plan.on(host) for host in on_host]
+
+
+def _object(version: str, kind: str, name: str, **content: Any) -> dict[str, Any]:
+    return {"apiVersion": version, "kind": kind, "metadata": {"name": name, "labels": {LABEL: name}}, **content}
+
+
+def _is_credential(name: str, value: str) -> bool:
+    return bool(_CREDENTIAL_NAME.search(name) or _CREDENTIAL_URL.search(value))
+
+
+def _job(pods: int, restarts: int) -> dict[str, Any]:
+    """Return the Job's spec without the pod template. Every restart costs one failure of each pod."""
+    return {
+        "completionMode": "Indexed",
+        "completions": pods,
+        "parallelism": pods,
+        "backoffLimit": pods * restarts,
+        "backoffLimitPerIndex": restarts,  # else the delay of a restart doubles with every pod, not every restart
+        "maxFailedIndexes": 0,
+        "podReplacementPolicy": "Failed",  # a terminating pod may still be writing the checkpoint
+        "podFailurePolicy": {
+            "rules": [
+                {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]},
+                {"action": "FailJob", "onExitCodes": {"operator": "In", "values": [USAGE_ERROR]}},
+            ]
         },
     }
-    documents = [secret, service, job]
-    return "---\n".join(
-        yaml.dump(document, Dumper=_ManifestDumper, sort_keys=False, width=1000) for document in documents
-    )
 
 
-def _pod(plan: ProcessPlan, env: Mapping[str, str], name: str, *, pods: int, each: int) -> dict[str, Any]:
-    used = {(process.host, process.device) for process in plan.processes if process.device.startswith("gpu")}
-    gpus = max(Counter(host for host, _ in used).values(), default=0)  # workers may share one
-    threads = "" if "OMP_NUM_THREADS" in env else "env -u OMP_NUM_THREADS "  # torchrun always sets it to 1
-    starts = (
-        f'exec torchrun --nnodes {pods} --node-rank "$JOB_COMPLETION_INDEX" --nproc-per-node {each} '
-        f"--master-addr {name}-0.{name} --master-port {PORT} --no-python {threads}{shown(plan.complete_command)}"
-    )
+def _pod(
+    plan: ProcessPlan,
+    command: Sequence[str],
+    name: str,
+    env: Mapping[str, str],
+    mounts: Sequence[_Mount],
+    options: PodOptions,
+) -> dict[str, Any]:
+    pods, grace_s, gpu_ranks = _pods(plan), _grace_s(plan), _on_gpus(plan, plan.processes)
+    starts = ["python3", "-m", "heturun.launch.pod", "--leader", f"{name}-0.{name}:{PORT}", "--grace", f"{grace_s:g}"]
+    starts += ["--gpu-ranks", _ranks(gpu_ranks)] if gpu_ranks else []
+    starts += ["--ranks", *map(_ranks, pods), "--", *command]
+    claims = {claim: f"volume-{i}" for i, claim in enumerate(dict.fromkeys(mount.claim for mount in mounts))}
     container = {
         "name": "workers",
-        "image": IMAGE,
+        "image": _QuotedText(options.image or IMAGE),
         "imagePullPolicy": "IfNotPresent",  # a locally built image is in no registry
-        "command": ["bash", "-c", _unexpanded(starts)],
+        "command": ["bash", "-c", _unexpanded(f"exec {shown(starts)}")],
         "envFrom": [{"secretRef": {"name": name}}],
-        "env": [
-            {"name": _QuotedText(variable), "value": _QuotedText(_unexpanded(value))} for variable, value in env.items()
+        "env": [{"name": _QuotedText(each), "value": _QuotedText(_unexpanded(value))} for each, value in env.items()],
+        "resources": _resources(plan, pods, options),
+        "volumeMounts": [
+            {"name": "shm", "mountPath": "/dev/shm"},  # DataLoader workers need it
+            *({"name": claims[mount.claim], "mountPath": _QuotedText(mount.path)} for mount in mounts),
         ],
-        "volumeMounts": [{"name": "shm", "mountPath": "/dev/shm"}],  # DataLoader workers need it
-        **({"resources": {"limits": {"nvidia.com/gpu": gpus}}} if gpus else {}),
     }
+    if not posixpath.isabs(value_of(plan.command, "--checkpoint") or "/"):
+        container["workingDir"] = WORKING_DIRECTORY  # with another, checkpoints would miss their volume
+    volumes = [{"name": each, "persistentVolumeClaim": {"claimName": _QuotedText(c)}} for c, each in claims.items()]
     return {
         "subdomain": name,
         "restartPolicy": "Never",
+        "terminationGracePeriodSeconds": math.ceil(grace_s) + EXIT_S,
+        "enableServiceLinks": False,  # they would add variables named HETURUN_*
         "containers": [container],
-        "volumes": [{"name": "shm", "emptyDir": {"medium": "Memory"}}],
+        "volumes": [{"name": "shm", "emptyDir": {"medium": "Memory"}}, *volumes],
     }
+
+
+def _ranks(workers: Sequence[Process]) -> str:
+    return ",".join(str(worker.rank) for worker in workers)
+
+
+def _on_gpus(plan: ProcessPlan, workers: Sequence[Process]) -> list[Process]:
+    on_cpus = value_of(plan.command, "--device") == "cpu"
+    return [worker for worker in workers if worker.device.startswith("gpu") and not on_cpus]
+
+
+def _gpus(plan: ProcessPlan, workers: Sequence[Process]) -> int:
+    return len({worker.device for worker in _on_gpus(plan, workers)})  # workers may share one
+
+
+def _resources(plan: ProcessPlan, pods: Sequence[Sequence[Process]], options: PodOptions) -> dict[str, Any]:
+    """Return what the most demanding pod needs. Only GPUs are limited: a CPU limit would throttle the workers."""
+    on_gpus = max(len(_on_gpus(plan, pod)) for pod in pods)
+    on_cpus, gpus = len(pods[0]) - on_gpus, max(_gpus(plan, pod) for pod in pods)
+    cores, gib = (on_cpus * cpu + on_gpus * gpu for cpu, gpu in zip(CPU_WORKER, GPU_WORKER, strict=True))
+    requests = {"cpu": _QuotedText(options.cpus or cores), "memory": _QuotedText(options.memory or f"{gib}Gi")}
+    return {"requests": requests, **({"limits": {"nvidia.com/gpu": gpus}} if gpus else {})}
+
+
+def _grace_s(plan: ProcessPlan) -> float:
+    given = value_of(plan.command, "--grace") or plan.env.get(GRACE_VARIABLE) or str(DEFAULT_GRACE_S)
+    try:
+        if 0 <= float(given) < math.inf:
+            return float(given)
+    except ValueError:
+        pass
+    raise UserError(f"--grace {given}: expected 0 or more seconds")
+
+
+def _resumes(command: Sequence[str]) -> bool:
+    return any(word.partition("=")[0] == "--resume" for word in command)
+
+
+def _with_all_flags(plan: ProcessPlan) -> tuple[str, ...]:
+    """Return the command with the flags of its environment, and with the literal keywords of a call of `fit`."""
+    script = plan.training_script
+    if script is None or FIT not in script.tasks:
+        return tuple(with_variable_flags(plan.command, plan.env))
+    call, after = read_api_call(script.path), script.position + 1
+    flags = with_variable_flags(plan.command if call.reads_command_line else plan.command[:after], plan.env)[after:]
+    return (*plan.command[:after], *chain.from_iterable(call.keywords.values()), *flags)
+
+
+def _restartable_command(plan: ProcessPlan) -> tuple[tuple[str, ...], dict[str, str]]:
+    """Return a command and further variables that serve both the first start and every restart."""
+    script, flags = plan.training_script, _with_all_flags(plan)
+    if script is None:
+        return plan.command, {}
+    checkpoint, named = value_of(flags, "--checkpoint"), value_of(flags, "--resume")
+    if checkpoint and named and not named.startswith("-") and _in_pod(named) != _in_pod(checkpoint):
+        raise UserError(
+            f"--print k8s: with --resume {named}, a restarted job would not continue from --checkpoint {checkpoint}; "
+            f"give --checkpoint {named}, or --init {named} to take only the weights"
+        )
+    resume = ["--resume"] if checkpoint and not _resumes(flags) else []
+    if FIT not in script.tasks:
+        return (*plan.complete_command, *resume), {}
+    layout = value_of(flags, "--placement")
+    if layout != value_of(with_variable_flags(plan.command, plan.env), "--placement") and layout is not None:
+        raise UserError(f"--print k8s: placement={layout!r} decides the pods; give --placement {layout} as a flag too")
+    return plan.command, {ADDED_ARGS: shlex.join([*arguments_in(plan.env, ADDED_ARGS), *resume])}  # it may parse argv
+
+
+def _mounts(volumes: Sequence[str]) -> list[_Mount]:
+    mounts: list[_Mount] = []
+    for text in volumes:
+        claim, _, path = text.partition(":")
+        if not re.fullmatch(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", claim) or not re.fullmatch(r"/[^:]+", path):
+            raise UserError(
+                f"--volume {text}: expected a PersistentVolumeClaim and an absolute path, such as imagenet:/data"
+            )
+        if _in_pod(path) in ("/dev/shm", *(mount.path for mount in mounts)):
+            raise UserError(f"--volume {text}: another volume is mounted at {path}; choose another path")
+        mounts.append(_Mount(claim, _in_pod(path)))
+    return mounts
+
+
+def _in_pod(path: str) -> str:
+    return posixpath.normpath(posixpath.join(WORKING_DIRECTORY, path))
+
+
+def _is_mounted(path: str, mounts: Sequence[_Mount]) -> bool:
+    return any(PurePosixPath(_in_pod(path)).is_relative_to(mount.path) for mount in mounts)
+
+
+def _notes(plan: ProcessPlan, pods: Sequence[Sequence[Process]], mounts: Sequence[_Mount]) -> list[str]:
+    notes = []
+    if value_of(plan.command, "--checkpoint") is None:
+        notes.append("found no --checkpoint DIR; without one on a volume, a lost pod restarts training from the start")
+    elif not _resumes(plan.command):
+        added = plan.training_script is not None
+        notes.append(f"restarts need --resume: {'it was added' if added else 'add it, unless the script sets it'}")
+    for option in ("--export", "--out", "--metrics", "--trace"):
+        if (path := value_of(plan.command, option)) is not None and not _is_mounted(path, mounts):
+            notes.append(f"{option} {path} is on no volume and is lost with its pod; give --volume CLAIM:PATH")
+    if len(gpus := {_gpus(plan, pod) for pod in pods}) > 1:
+        notes.append(f"all pods are alike, so each reserves {max(gpus)} GPU(s), although some use only {min(gpus)}")
+    if value_of(plan.command, "--device") != "cpu" and any(each.device in ("auto", "-") for each in plan.processes):
+        notes.append("no GPU is reserved; for GPUs give --device cuda, or `gpus:` in a cluster file")
+    if plan.cluster.servers > 1:
+        notes.append("`servers` has no effect: pod 0 runs the coordinator and the only parameter server")
+    return notes
