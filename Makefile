@@ -42,6 +42,8 @@ FLOOR_JOBS := $(addprefix tests/integration/, \
     test_elastic.py::test_all_workers_as_threads_of_one_process \
     test_parameter_server_jobs.py::test_synchronous_servers_are_an_all_reduce \
     test_parameter_server_jobs.py::test_under_torchrun_rank_0_starts_a_server \
+    test_fit_jobs.py::test_unseeded_ranks_train_rank_zeros_model_and_keep_only_their_stage \
+    test_fit_jobs.py::test_elastic_replicas_start_from_pipeline_zero_with_flags_from_the_environment \
     test_pods.py)
 
 STAMP := $(VENV)/.installed
