@@ -42,7 +42,8 @@ class DistSync(ParameterServerSynchroniser):
         self, gradient: Tensor, start: int | None, step: int, unused: Sequence[Part] = ()
     ) -> CommGenerator[None]:
         """Push the part of the gradient that is final and not yet on the servers."""
-        yield from self._start(gradient)  # also tells the servers the compressor
+        if not self._begun:  # the servers need the size and the compressor; the backward may still write to `gradient`
+            yield from self._start(gradient.new_zeros(gradient.shape))
         yield from self._served.offer(gradient, start=start, unit=1 / self._batch_size, update=step, unused=unused)
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
