@@ -90,6 +90,7 @@ class Agent:
         self.open: set[int] = set()  # ranks not yet reported as closed
         self.disconnected = threading.Event()  # set when the launcher disconnects
         self.abandoned = False  # the launcher disconnected before the processes had exited
+        self.job_ended = False  # the launcher has ended the whole job
         self.held = False  # whether the workers save on a signal
         self.preempted = threading.Event()  # set when the launcher has asked them to
         self.parent_pid = os.getppid()
@@ -155,6 +156,7 @@ class Agent:
 
     def _end(self, request: StopRequest) -> None:
         """Send SIGTERM and schedule SIGKILL; for "kill", send SIGKILL at once."""
+        self.job_ended |= request.ranks is None and request.what in ("stop", "kill")
         if request.what == "signal":
             self._wait_for_abort()
         grace_s = MPIRUN_GRACE_S if request.what == "signal" else GRACE_S
@@ -379,6 +381,8 @@ def main(argv: list[str] | None = None) -> int:
         channel.finish()
         return 1
     finally:
+        if (agent.job_ended or agent.abandoned) and "remove_at_end" in start:
+            mpi_cleanup.remove(start["remove_at_end"])
         if agent.abandoned and options.folder is not None and not mpi_cleanup.is_needed():
             mpi_cleanup.remove(options.folder)
     return 0

@@ -61,7 +61,12 @@ def parser() -> Parser:
     add("-i", "--identity", "--identify", type=Path, metavar="KEYFILE", help="ssh private key for remote hosts")
 
     add = result.add_argument_group("fault tolerance").add_argument
-    add("--max-restarts", type=int, metavar="N", help="elastic jobs: restarts per pipeline (default: 0; k8s: 6)")
+    add(
+        "--max-restarts",
+        type=int,
+        metavar="N",
+        help="restarts per pipeline; under all-reduce, of the whole job from its --checkpoint (default: 0; k8s: 6)",
+    )
     add("--min-replicas", type=int, metavar="N", help="elastic jobs: fail with fewer than N pipelines (default: 1)")
     add("--grace", type=float, metavar="S", help="seconds allowed for saving after SIGTERM or SIGUSR1 (default: 25)")
     add("--timeout", type=float, metavar="S", help="seconds to wait for a peer and for startup (startup default: 60)")

@@ -1,7 +1,7 @@
 """Helper processes that run beside a job's workers. To add a kind of helper, add an entry to `ROLES`.
 
-- coordinator: runs on the first host that has a server, and starts when a worker looks it up. If it fails, the workers
-  get a minute to write a checkpoint, then the job ends.
+- coordinator: runs on the first host that has a server, and starts when a worker looks it up. If it fails, it is
+  replaced. After three failed replacements in a row the workers get a minute to write a checkpoint, then the job ends.
 - server: parameter servers, as many as the cluster file has; all start when a worker looks one up. If one fails, the
   job ends, unless other servers hold replicas of all its shards.
 
@@ -56,7 +56,10 @@ class Role:
 
 ROLES: dict[str, Role] = {
     "coordinator": Role(
-        command=(sys.executable, "-m", "pipeline.coordination.server"), on_demand=True, grace_s=LAST_CHECKPOINT_S
+        command=(sys.executable, "-m", "pipeline.coordination.server"),
+        on_demand=True,
+        grace_s=LAST_CHECKPOINT_S,
+        replacements=3,
     ),
     "server": Role(
         command=(sys.executable, "-m", "pipeline.replicas.parameter_server.main"),

@@ -9,6 +9,8 @@
 The job key is in HETURUN_KEY (hexadecimal). Under heturun the address is published as "coordinator". A message is one
 frame of compact JSON; an oversized, malformed or unknown one is dropped, with one warning on stderr. A worker that does
 not read its messages loses them and blocks nobody. Imports no torch.
+
+Under heturun it keeps a journal (`state/journal.py`), from which a replacement continues if it is killed or silent.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -31,13 +34,24 @@ from zmq.utils.monitor import parse_monitor_message
 from zmq.utils.z85 import encode as z85_encode
 
 from pipeline.cluster.channel import join_address, split_address
-from pipeline.cluster.launcher_client import SERVER_LOST, SERVER_RETURNED, STOPPED, LauncherClient
+from pipeline.cluster.launcher_client import (
+    COORDINATOR,
+    COORDINATOR_ALIVE,
+    COORDINATOR_SERVING,
+    JOURNAL_VARIABLE,
+    SERVER_LOST,
+    SERVER_RETURNED,
+    STOPPED,
+    LauncherClient,
+)
 from pipeline.cluster.pending_connections import raise_file_limit
 from pipeline.cluster.signals import HelperSignals
 from pipeline.cluster.spawn import spawn
+from pipeline.coordination.journal_file import JournalFile
 from pipeline.coordination.rpc.codec import Malformed
 from pipeline.coordination.rpc.curve_keys import curve_keys
 from pipeline.coordination.rpc.messages import FRAME_BYTES
+from pipeline.coordination.state.journal import JournalledStateMachine
 from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.coordination.state.reply_cache import Outgoing
 from pipeline.core.log import get_logger
@@ -49,6 +63,7 @@ BATCH = 256  # messages handled between two timer checks
 QUEUED = 1000  # unread messages per worker; more are dropped
 SLEEP_S = 1.0  # the longest wait of the event loop
 PAUSE_S = 0.5  # a longer oversleep means that this process was frozen, not its workers
+SERVING_S = 0.5  # a replacement that has handled messages for this long has taken over
 LINGER_MS = 500  # time for the last replies to leave
 _MAX_WARNINGS = 64  # distinct warnings that are printed
 
@@ -61,13 +76,18 @@ class Coordinator:
     Args:
         key: the job key.
         address: the only address of this host to listen on.
+        state_machine: by default a new one without a journal.
 
     Raises:
         UserError: this host does not have the address.
     """
 
-    def __init__(self, key: bytes, address: str) -> None:
-        self._state_machine = CoordinatorStateMachine(time.monotonic())
+    def __init__(self, key: bytes, address: str, state_machine: CoordinatorStateMachine | None = None) -> None:
+        self._state_machine = state_machine or CoordinatorStateMachine(time.monotonic())
+        self.on_serving: Callable[[], object] | None = None  # called once, after `SERVING_S` of messages
+        self._heard_at: tuple[float, float] | None = None  # the times of the first and the last message
+        self.on_probe: Callable[[], object] = lambda: None
+        self._probed = False
         self.on_stopped: Callable[[str], object] | None = None  # called once, when too few pipelines are left
         self.on_server: Callable[[str, int], object] = lambda what, number: None  # called when one is lost, or returns
         self._lost_servers: frozenset[int] = frozenset()
@@ -110,6 +130,11 @@ class Coordinator:
     def lost(self, pipeline: int, reason: str, incarnation: int | None = None) -> None:
         """Queue the launcher's notice that a pipeline's process has exited. Thread-safe."""
         self._notices.append((pipeline, reason, incarnation))
+        os.write(self._wake, b"!")
+
+    def probe(self) -> None:
+        """Have the event loop call `on_probe`, which shows that it runs. Thread-safe."""
+        self._probed = True
         os.write(self._wake, b"!")
 
     @property
@@ -164,8 +189,10 @@ class Coordinator:
                 frames = receive(zmq.NOBLOCK)
             except zmq.Again:
                 return True
+            now = clock()
+            self._heard_at = (now if self._heard_at is None else self._heard_at[0], now)
             try:
-                self._send(handle(frames[0], _text_of(frames), clock()))
+                self._send(handle(frames[0], _text_of(frames), now))
             except Malformed as error:
                 self._warn_once(f"dropped a message: {error}")
         return False
@@ -227,6 +254,12 @@ class Coordinator:
             logger.warning(f"coordinator: {text}")
 
     def _report_events(self) -> None:
+        if self._probed:
+            self._probed = False
+            self.on_probe()
+        if self.on_serving is not None and self._heard_at and self._heard_at[1] - self._heard_at[0] >= SERVING_S:
+            self.on_serving()
+            self.on_serving = None
         if self._state_machine.stopped is not None and self.on_stopped is not None:
             self.on_stopped(self._state_machine.stopped)
             self.on_stopped = None
@@ -278,9 +311,23 @@ def _end_on_signals(coordinator: Coordinator) -> HelperSignals:
     return HelperSignals(end)
 
 
+def _journalled() -> CoordinatorStateMachine | None:
+    """Return a state machine with a journal, if heturun names one; a replacement recovers its state from it."""
+    directory, replaces = os.environ.get(JOURNAL_VARIABLE), os.environ.get("HETURUN_INCARNATION", "0") != "0"
+    if not directory:
+        return None
+    try:
+        storage = JournalFile(Path(directory))
+        return JournalledStateMachine(time.monotonic(), storage, recover=replaces)
+    except (OSError, ValueError) as error:
+        raise SystemExit(f"the state of the lost coordinator cannot be recovered from {directory}: {error}") from None
+
+
 def _watch(coordinator: Coordinator, signals: HelperSignals, message: dict[str, Any]) -> None:
     """Handle a message from the launcher, ignoring unknown ones."""
     signals.on_push(message)
+    if message.get("type") == "probe":
+        coordinator.probe()
     pipeline, incarnation = message.get("pipeline"), message.get("incarnation")
     if message.get("type") == "lost" and isinstance(pipeline, int) and isinstance(incarnation, int | None):
         coordinator.lost(pipeline, str(message.get("message")), incarnation)
@@ -292,13 +339,15 @@ def main() -> None:
     parser.add_argument("--until-eof", action="store_true", help="end when stdin is closed before any worker came")
     options = parser.parse_args()
     raise_file_limit()
-    coordinator = Coordinator(bytes.fromhex(os.environ["HETURUN_KEY"]), options.address)
+    coordinator = Coordinator(bytes.fromhex(os.environ["HETURUN_KEY"]), options.address, _journalled())
     signals = _end_on_signals(coordinator)
     if options.until_eof:
         coordinator.end_with_stdin()
     control = LauncherClient.from_environment(on_push=lambda message: _watch(coordinator, signals, message))
     if control is not None:
-        control.publish("coordinator", coordinator.address)
+        coordinator.on_probe = partial(control.publish, COORDINATOR_ALIVE, "")
+        coordinator.on_serving = partial(control.publish, COORDINATOR_SERVING, "")
+        control.publish(COORDINATOR, coordinator.address)
         coordinator.on_stopped = partial(control.publish, STOPPED)
         coordinator.on_server = lambda what, number: control.publish(what, f"server{number}")
     else:

@@ -17,6 +17,7 @@ import threading
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from pipeline.cluster.channel import OUTAGE_S
@@ -26,6 +27,7 @@ from pipeline.cluster.world import World
 from pipeline.coordination.rpc.client import Client
 from pipeline.coordination.rpc.downsample import fit
 from pipeline.coordination.rpc.errors import Welcome
+from pipeline.coordination.rpc.failover import follow_successors, report_silence
 from pipeline.coordination.rpc.messages import FRAME_BYTES, JobRules
 from pipeline.coordination.state.gather import add_up
 from pipeline.core.log import STDOUT, get_logger
@@ -133,7 +135,8 @@ class ElasticCollectives:
         world = self.world
         world.connect(everybody=False)
         address, key = self._find_coordinator()
-        self.job = hashlib.sha256(b"the job of " + address.encode() + key).hexdigest()[:16]
+        place = address if world.control is None else ""  # heturun makes a key per job, and may move the coordinator
+        self.job = hashlib.sha256(b"the job of " + place.encode() + key).hexdigest()[:16]
         event_log = EventLog.of(pipeline=world.pipeline, stage=world.stage, incarnation=world.incarnation)
         p2p = TcpCommunicator(
             world.pipeline,
@@ -160,7 +163,11 @@ class ElasticCollectives:
             on_joined=self.elastic_group.on_joined,
             on_server=self.elastic_group.on_server,
             max_silence_s=OUTAGE_S,
+            on_silent=None if world.control is None else partial(report_silence, world.control.publish),
         )
+        if world.control is not None:
+            following = (world.control.lookup, client)
+            threading.Thread(target=follow_successors, args=following, name="failover", daemon=True).start()
         p2p.on_broken = client.suspect
         event_log.note("hello")
         self.welcome = client.hello()

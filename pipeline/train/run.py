@@ -23,6 +23,7 @@ from pipeline.cluster.world import World
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.config.training import PlacementConfig
 from pipeline.core.io.stdout import print_line as print_line  # released scripts import it from here
+from pipeline.core.job_restart import resumes_own_checkpoint
 from pipeline.core.log import STDOUT, get_logger, logging_rank, set_log_level
 from pipeline.errors import Fenced, PeerLost, Preempted, TooFewReplicas, UserError
 from pipeline.hetero.load import read_profile
@@ -84,6 +85,8 @@ def train(settings: Settings, task: Task, world: World, *, hooks: RunHooks = NO_
     check_synchroniser(settings, task.optimizer)
     with logging_rank(world.rank):
         settings, task = drop_ignored_options(settings), with_log_lines(task, settings)
+        if resumes_own_checkpoint(os.environ, settings.checkpoint, settings.resume):
+            settings = replace(settings, resume="")
         settings = with_macrobatch(settings, pipelines=world.num_pipelines)
         elastic = settings.elastic and (world.num_pipelines > 1 or settings.synchroniser in SERVED)
         task = replace(task, model=with_all_ties(task.model))

@@ -28,6 +28,7 @@ from heturun.launch.supervisor.elastic_policy import (
     CleanUpPipeline,
     FaultPolicy,
     NotifyHelpers,
+    RestartHelper,
     RestartPipeline,
     SupervisorAction,
     SupervisorState,
@@ -36,6 +37,7 @@ from heturun.launch.supervisor.elastic_policy import (
 from heturun.launch.supervisor.root_cause import SETTLE_S, RootCause
 from pipeline.cluster.channel import LOST_S, OUTAGE_S, Channel, listen
 from pipeline.cluster.cipher import Cipher
+from pipeline.cluster.launcher_client import COORDINATOR_SERVING
 from pipeline.placement import Placement, cpu
 from tests.helpers.heturun_jobs import children_of, clean_environment, heturun, job, program, with_coordinator
 from tests.helpers.netns import TwoHosts, two_hosts
@@ -239,9 +241,27 @@ def test_a_host_that_is_cut_off_takes_all_its_pipelines_along() -> None:
     assert told.verdict(9.0) is None
 
 
-def test_a_lost_coordinator_lets_the_workers_write_their_checkpoint() -> None:
+def with_last_replacement() -> Told:
+    """A job whose coordinator and its first two replacements have failed."""
     told = Told()
-    told.at(1.0, Published(4, "coordinator", "x:1"), Started(4), *ends(4, 139))
+    told.at(0.0, Published(4, "coordinator", "x:1"))
+    for incarnation in range(3):
+        orders = told.at(0.0, Started(4, incarnation), *ends(4, 137, incarnation))
+        assert orders == [RestartHelper(4, incarnation + 1, RootCause(4, 137, None))]
+    return told
+
+
+def test_a_coordinator_is_replaced_as_often_as_its_replacements_take_over() -> None:
+    told = with_last_replacement()
+    for incarnation in range(3, 9):
+        told.at(1.0, Started(4, incarnation), Published(4, "coordinator", "x:2"), Published(4, COORDINATOR_SERVING, ""))
+        assert told.at(1.0, *ends(4, 137, incarnation)) == [RestartHelper(4, incarnation + 1, RootCause(4, 137, None))]
+    assert told.verdict(1000.0) is None
+
+
+def test_a_coordinator_that_cannot_be_replaced_lets_the_workers_write_their_checkpoint() -> None:
+    told = with_last_replacement()
+    assert told.at(1.0, Started(4, 3), *ends(4, 139, 3)) == []
     assert told.at(2.0, *ends(0, 1)) == []
     assert told.verdict(60.0) is None
     assert told.job_state.next_deadline(60.0) == 1.0 + LAST_CHECKPOINT_S
@@ -258,15 +278,15 @@ def test_a_coordinator_that_never_worked_ends_the_job_at_once() -> None:
 
 
 def test_a_coordinator_that_failed_a_moment_later_is_the_reason_all_the_same() -> None:
-    told = Told()
-    told.at(0.0, Published(4, "coordinator", "x:1"), Started(4))
+    told = with_last_replacement()
+    told.at(0.0, Published(4, "coordinator", "x:1"), Started(4, 3))
     for rank in range(4):
         told.at(1.0, Failed(rank, "the coordinator has ended", secondary=True), *ends(rank, 1))
     assert told.verdict(1.0) is None
     assert not told.job_state.over
     assert told.job_state.next_deadline(1.0) == 1.0 + SETTLE_S
     assert told.verdict(1.0 + SETTLE_S) == TooFewPipelines(0, 1, RootCause(0, 1, "the coordinator has ended"))
-    told.at(1.1, *ends(4, 143))
+    told.at(1.1, *ends(4, 143, 3))
     assert told.verdict(1.1) == RootCause(4, 143, None)
 
 
@@ -533,16 +553,20 @@ def test_a_lost_coordinator_ends_the_job_when_the_workers_are_through(launcher: 
     code = (
         f"{WORK}\nif rank == 0:\n    whom = int(control.lookup('whom', timeout_s=20)); os.kill(whom, signal.SIGKILL)\n"
         "    while os.path.exists(f'/proc/{whom}'): time.sleep(0.01)\n    control.publish('it is gone', 'yes')\n"
-        "control.lookup('it is gone', timeout_s=20)\n"
+        "control.lookup('it is gone', timeout_s=20)\nassert control.lookup('coordinator after 0', timeout_s=20) == ''\n"
         "print('CHECKPOINT', rank, flush=True)\ncontrol.failed('the coordinator is gone', secondary=True); sys.exit(1)"
     )
     coordinate = COORDINATE.replace("time.sleep(100)", "control.publish('whom', str(os.getpid())); time.sleep(100)")
+    coordinate = f"if os.environ['HETURUN_INCARNATION'] != '0': os.kill(os.getpid(), signal.SIGKILL)\n{coordinate}"
     options = ["--launcher", launcher, "-w", "4"]
     with job(*options, code=code, coordinator=coordinate, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=20) == 1, running.lines
         assert running.left(within_s=3) == []
     assert sorted(said(running.lines, "CHECKPOINT")) == ["0", "1", "2", "3"]
-    assert running.lines[-1] == "heturun: the coordinator (localhost) was ended by signal 9 (SIGKILL)"
+    assert running.lines[-2:] == [
+        "heturun: the coordinator (localhost) was ended by signal 9 (SIGKILL)",
+        "heturun: 3 new coordinators in a row have failed; last checkpoint: none was written",
+    ]
 
 
 def test_a_coordinator_that_cannot_start_is_the_error() -> None:

@@ -6,13 +6,19 @@ import json
 import os
 import shutil
 import signal
+import time
 from pathlib import Path
+
+import psutil
+import torch
+from safetensors.torch import load_file
 
 from heturun.launch.events import Closed, Elastic, Exited, Started
 from heturun.launch.supervisor.elastic_policy import END_S, AbandonPipeline, FaultPolicy, SupervisorState
 from pipeline.train.checkpointing import dcp
+from pipeline.train.checkpointing.directory import checkpoints
 from tests.conftest import thorough
-from tests.helpers.faulty_jobs import check_final_average, check_state_transfers, tiny_job
+from tests.helpers.faulty_jobs import FaultyJob, check_final_average, check_state_transfers, tiny_job
 
 LONG_S = 120.0  # an epoch that only a fault ends
 PATIENCE_S = 90.0  # for a busy machine
@@ -68,14 +74,74 @@ def test_fewer_pipelines_than_asked_for_are_an_error(tmp_path: Path) -> None:
         assert not job.processes()
 
 
-def test_a_lost_coordinator_ends_the_job_at_a_checkpoint_that_resumes(tmp_path: Path) -> None:
+def next_coordinator(job: FaultyJob, known: list[int]) -> int:
+    """Wait for a coordinator that is not in `known`, and add it."""
+    found = job.wait_until(lambda: set(job.running("pipeline.coordination.server")) - set(known), what="a coordinator")
+    known.extend(found)
+    return known[-1]
+
+
+def test_a_killed_or_frozen_coordinator_is_replaced_and_every_batch_is_trained_once(tmp_path: Path) -> None:
+    known: list[int] = []
+    with tiny_job(tmp_path, stages=2, pipelines=2, epochs=2, epoch_s=1.5, preduce=True) as job:
+        for number in (signal.SIGKILL, signal.SIGSTOP):
+            coordinator = next_coordinator(job, known)
+            job.wait_for_updates(10, after=time.time(), within_s=PATIENCE_S)
+            os.kill(coordinator, number)
+        assert job.finish(within_s=PATIENCE_S) == 0, job.text()
+        assert (
+            job.tail(1) == "heturun: the job succeeded, but lost the coordinator (localhost), and replaced it 2 times"
+        )
+        assert "(it did not answer for 2 s); a new one takes over" in job.text()
+        assert sorted(entry.values["ticket"] for entry in job.entries("update", stage=1)) == list(range(300))
+        assert [entry.values["members"] for entry in check_final_average(job, 1)[0]] == [[0, 1]] * 2
+        assert not job.processes()
+
+
+@thorough
+def test_a_pipeline_that_starts_again_finds_the_new_coordinator(tmp_path: Path) -> None:
+    options = {"checkpoint": str(tmp_path / "ck"), "local_sgd": True, "restarts": 1}
+    with tiny_job(tmp_path, pipelines=2, epochs=1000, epoch_s=1.0, **options) as job:
+        job.wait_for_updates(5, within_s=PATIENCE_S)
+        known: list[int] = []
+        for _ in range(4):  # more than three, but not in a row
+            os.kill(next_coordinator(job, known), signal.SIGKILL)
+            job.wait_for_updates(60, after=time.time(), within_s=PATIENCE_S)
+        os.kill(next_coordinator(job, known), signal.SIGKILL)
+        killed = job.kill(0)
+        (joined,) = job.wait_for("joined", pipeline=0, after=killed, within_s=PATIENCE_S)
+        job.wait_for_updates(110, after=joined.time, within_s=PATIENCE_S)  # past a checkpoint that it writes
+        assert check_state_transfers(job) and "another job" not in job.text()
+
+
+def test_an_all_reduce_job_starts_again_from_its_checkpoint_and_ends_with_the_same_weights(tmp_path: Path) -> None:
+    def run(name: str, *, kill: bool) -> dict[str, torch.Tensor]:
+        folder = tmp_path / name
+        folder.mkdir()
+        files = {"checkpoint": str(folder / "ck"), "export": str(folder / "weights.safetensors")}
+        with tiny_job(folder, pipelines=2, epoch_s=1.5, checkpoint_every=10, restarts=1, **files) as job:
+            if kill:
+                job.wait_until(lambda: len(checkpoints(folder / "ck")) > 1, within_s=PATIENCE_S, what="checkpoints")
+                os.kill(job.ranks()[1], signal.SIGKILL)
+            assert job.finish(within_s=PATIENCE_S) == 0, job.text()
+            assert (f"(SIGKILL); the job starts again from {folder / 'ck'}" in job.text()) == kill, job.text()
+            assert ("resumed from" in job.text()) == kill and not job.processes()
+        return load_file(files["export"])
+
+    torch.testing.assert_close(run("killed", kill=True), run("plain", kill=False), rtol=0, atol=0)
+
+
+def test_a_coordinator_that_cannot_be_replaced_ends_the_job_at_a_checkpoint_that_resumes(tmp_path: Path) -> None:
     folder, options = tmp_path / "ck", {"stages": 2, "pipelines": 2, "preduce": True}
     with tiny_job(tmp_path, epoch_s=3.0, checkpoint=str(folder), **options) as job:
         job.wait_for_updates(10, within_s=PATIENCE_S)
-        (coordinator,) = [pid for pid, line in job.processes().items() if "-m pipeline.coordination.server" in line]
+        coordinator = next_coordinator(job, [])
+        os.kill(coordinator, signal.SIGSTOP)  # so that it writes no new journal
+        shutil.rmtree(psutil.Process(coordinator).environ()["HETURUN_JOURNAL"])
         os.kill(coordinator, signal.SIGKILL)
         assert job.finish(within_s=PATIENCE_S) == 1, job.text()
-        assert "coordinator" in job.tail(3), job.text()
+        assert "cannot be recovered" in job.tail(3), job.text()
+        assert f"3 new coordinators in a row have failed; last checkpoint: {folder}" in job.tail(1)
         assert not job.processes()
     updates = dcp.read_values(dcp.latest(folder))["updates"]
     assert 10 <= updates < 150

@@ -116,6 +116,10 @@ class Announcements:
             for channel in self._channels:
                 _send(channel, message)
 
+    def silent_s(self, rank: int) -> float:
+        with self._lock:
+            return self._channels[rank].silent_s if rank in self._channels else 0.0
+
 
 class AgentRanks(NamedTuple):
     """The ranks that an agent runs."""
@@ -178,15 +182,15 @@ class ControlServer:
         for agent in agents:
             _send(agent, {"type": what})
 
-    def abandon(self, ranks: Collection[int], incarnation: int) -> None:
-        """Stop only these ranks, and keep agents that connect later from starting them."""
+    def abandon(self, ranks: Collection[int], incarnation: int, what: str = "stop") -> None:
+        """Stop or "kill" only these ranks, and keep agents that connect later from starting them."""
         for rank in ranks if HOLD in self._announcements.newest else ():
             self.push(rank, {"type": END, "incarnation": incarnation})
         with self._lock:
             self._abandoned.update((rank, incarnation) for rank in ranks)
             agents = [agent for agent, theirs in self._agents.items() if set(theirs.ranks) & set(ranks)]
         for agent in agents:
-            _send(agent, {"type": "stop", "ranks": sorted(ranks)})
+            _send(agent, {"type": what, "ranks": sorted(ranks)})
 
     def push(self, rank: int, message: wire.ControlMessage) -> None:
         """Send an unsolicited message to a process as soon as it is connected."""
@@ -195,6 +199,14 @@ class ControlServer:
     def announce(self, message: wire.ControlMessage) -> None:
         """Send a message to all agents and processes, including those that connect later."""
         self._announcements.send(message)
+
+    def publish(self, key: str, value: str) -> None:
+        """Publish a value of the launcher's own, for processes to look up."""
+        self._values_store.publish(key, value)
+
+    def silent_s(self, rank: int) -> float:
+        """Return the seconds since the host of a process last acknowledged data on that process's connection."""
+        return self._pushes.silent_s(rank)
 
     def has_agents(self) -> bool:
         """Whether any agent is still connected."""

@@ -4,6 +4,7 @@
                │  ▲
                └──┘  actions of `elastic_policy`: abandon or restart a pipeline; start helpers on demand
 
+A job that is not elastic and saves checkpoints is started again after a failure, up to --max-restarts times.
 The first Ctrl-C stops the job; a second one kills it at once. SIGTERM and SIGUSR1 first let a job that
 writes checkpoints save one (`grace_period`).
 """
@@ -11,6 +12,7 @@ writes checkpoints save one (`grace_period`).
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import secrets
@@ -23,12 +25,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from math import inf
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
 
 from heturun.agent.main import die_with_parent
 from heturun.launch.backends.launchers import (
+    REMOTE_TMP,
     LaunchCommand,
     LaunchCommands,
     LaunchedProcess,
@@ -55,14 +59,16 @@ from heturun.launch.events import (
     RankOutput,
     Signalled,
 )
-from heturun.launch.process_plan import ProcessPlan
+from heturun.launch.process_plan import ProcessPlan, value_of
 from heturun.launch.roles import Helper
 from heturun.launch.supervisor.control_server import ControlServer
+from heturun.launch.supervisor.coordinator_monitor import CoordinatorMonitor
 from heturun.launch.supervisor.elastic_policy import (
     AbandonPipeline,
     CleanUpPipeline,
     DropServer,
     FaultPolicy,
+    HelperState,
     NotifyHelpers,
     PipelineLoss,
     RestartHelper,
@@ -77,7 +83,9 @@ from heturun.launch.supervisor.snapshot import build_snapshot
 from heturun.launch.supervisor.status_server import StatusServer
 from pipeline.cluster.channel import ControlMessage
 from pipeline.cluster.exit_handler import USER_STATUS
+from pipeline.cluster.launcher_client import COORDINATOR, JOURNAL_VARIABLE
 from pipeline.cluster.signals import PREEMPTION_SIGNALS
+from pipeline.core import job_restart
 
 START_S = 60.0  # for all processes to start, unless --timeout is given
 STOP_S = 3.5  # from "stop" to "kill"; agents themselves send SIGKILL 2 s after SIGTERM
@@ -95,6 +103,7 @@ class Job:
     Args:
         mpirun: None for plain processes.
         folder: the job's private temporary directory.
+        previous: the failed job that this one restarts.
     """
 
     def __init__(
@@ -106,14 +115,22 @@ class Job:
         mpirun: Mpirun | None,
         folder: Path,
         rules: FaultPolicy,
+        previous: Job | None = None,
     ) -> None:
         self.plan, self.console, self.rules = plan, console, rules
         self.key = secrets.token_bytes(32)
         base_message = start_message(plan, routes, {} if mpirun is None else mpi_environment())
         ignored = [number for number in SIGNALS if signal.getsignal(number) is signal.SIG_IGN]
+        coordinator = next(helper for helper in plan.helpers if helper.name == COORDINATOR)
+        journal = folder / COORDINATOR if coordinator.host in routes.here else REMOTE_TMP / f"{folder.name}.coordinator"
 
         def start(ranks: Sequence[int], incarnation: int) -> ControlMessage:
-            return {**base_message(ranks, incarnation), "ignored": ignored}
+            message = {**base_message(ranks, incarnation), "ignored": ignored}
+            if previous is not None:
+                message["env"] = {**message["env"], job_restart.VARIABLE: json.dumps(previous.directories)}
+            if ranks[0] == coordinator.rank:
+                message |= {"env": {**message["env"], JOURNAL_VARIABLE: str(journal)}, "remove_at_end": str(journal)}
+            return message
 
         self.control = ControlServer(
             self.key, local_only=routes.local_only, lost_s=plan.lost_s, start=start, deliver=self.deliver
@@ -135,8 +152,16 @@ class Job:
         self.started_helpers: set[int] = set()  # ranks of helpers that were started
         self.stopping = False
         self.fallback_status = 1  # exit status for a failure that has none
-        self.checkpoint: str | None = None
+        self.checkpoint: str | None = None if previous is None else previous.checkpoint
+        self.directories: dict[str, bool] = {} if previous is None else dict(previous.directories)  # see `job_restart`
+        self.restarts: int = 0 if previous is None else previous.restarts + 1
+        self.signalled: Signalled | None = None  # the first signal, even if it came while the job was stopping
+        self.monitor = CoordinatorMonitor(self.control, coordinator.rank, self.events.put)
         self.grace = GracePeriod(self.control, lambda line: console.note(line))
+
+    @property
+    def _coordinator(self) -> HelperState:
+        return next(state for state in self.job_state.helpers if state.helper.name == COORDINATOR)
 
     def deliver(self, event: JobEvent) -> None:
         """Accept an event from the control server. Thread-safe."""
@@ -154,11 +179,14 @@ class Job:
     def start(self) -> None:
         """Start the workers and the helpers that are not on demand.
 
-        Call it on the main thread before any other thread exists, as `die_with_parent` requires.
+        Call it on the main thread; for the first start before any other thread exists, as `die_with_parent` requires.
         """
         helpers = [helper for helper in self.plan.helpers if not helper.role.on_demand]
         for launch in [*self.launch_commands.first(), *map(self._register_helper, helpers)]:
-            self._spawn(launch, launch.argv, die_with_parent)
+            if self.restarts:
+                self._spawn(launch, tied(launch.argv), None)
+            else:
+                self._spawn(launch, launch.argv, die_with_parent)
 
     def _register_helper(self, helper: Helper) -> LaunchCommand:
         self.started_helpers.add(helper.rank)
@@ -209,8 +237,8 @@ class Job:
         with contextlib.suppress(OSError):
             StatusServer(folder, {"pid": os.getpid(), "command": command}, snapshot)
 
-    def run(self) -> int:
-        """Supervise the job until it ends; return the exit status."""
+    def run(self) -> int | None:
+        """Supervise the job until it ends; return the exit status, or None if the whole job is to start again."""
         for running in self.running:
             threading.Thread(target=self._watch, args=(running,), daemon=True).start()
         self.control.serve()
@@ -222,7 +250,24 @@ class Job:
         else:
             self._stop()
         self.kill_all()
-        return self._conclude(end)
+        if not isinstance(end, RootCause) or not self._may_restart(end):
+            return self._conclude(end)
+        if self.signalled is not None:
+            return self._conclude(self.signalled)
+        origin = "the beginning" if self.checkpoint is None else self.checkpoint
+        times = f"{self.restarts + 1} of {self.rules.max_restarts} restarts"
+        self.console.note(f"{self._describe(end)}; the job starts again from {origin} ({times})")
+        return None
+
+    def _may_restart(self, cause: RootCause) -> bool:
+        """Return whether the job may start again: it is not elastic, saves checkpoints, and had no usage error."""
+        usage_error = USER_STATUS in (cause.exited, self.fallback_status)
+        if self.restarts >= self.rules.max_restarts or self.started_helpers or usage_error:
+            return False
+        saves = bool(self.directories) or value_of(self.plan.command, "--checkpoint") is not None
+        if not saves and self.plan.default_min_replicas is None:
+            self.console.note("--max-restarts: the job is not restarted, since it has no --checkpoint to resume from")
+        return saves
 
     def _end_grace_period(
         self, end: RootCause | TooFewPipelines | Signalled | None
@@ -261,6 +306,7 @@ class Job:
             self.job_state, orders = self.job_state.orders(now)
             for action in orders:
                 self._execute(action)
+            self.monitor.check(self._coordinator, now)
             verdict = self.job_state.verdict(now)
             if verdict is not None:
                 return verdict
@@ -275,7 +321,7 @@ class Job:
     def _wake_time(self, now: float, deadline: float) -> float | None:
         """Return when the event loop must wake up even without an event."""
         times = [self.grace.deadline, self.job_state.next_deadline(now), deadline if self.job_state.missing else None]
-        known = [when for when in times if when is not None]
+        known = [when for when in (*times, self.monitor.deadline) if when is not None and when < inf]
         return min(known) if known else None
 
     def _handle_next_event(self, until: float | None) -> Signalled | None:
@@ -286,6 +332,7 @@ class Job:
         except Empty:
             return None
         if isinstance(event, Signalled):
+            self.signalled = self.signalled or event
             if not self.grace.absorbs(event.number, time.monotonic(), stopping=self.stopping):
                 return event
             self.job_state = replace(self.job_state, stopped=True)  # no pipeline is restarted any more
@@ -305,6 +352,9 @@ class Job:
             self.connected.difference_update((rank, event.incarnation) for rank in event.ranks)
         elif isinstance(event, Published) and event.key == CHECKPOINT:
             self.checkpoint = event.value
+            self.directories |= dict.fromkeys(list(self.directories)[-1:], True)
+        elif isinstance(event, Published) and event.key == job_restart.CHECKPOINT_DIRECTORY:
+            self.directories[event.value] = self.directories.pop(event.value, False)  # the one in use comes last
         elif isinstance(event, HangReport) and not self.stopping:
             self.console.note(*format_hang_report(event, self.plan.processes))
         elif isinstance(event, KeyRequested) and not self.stopping:
@@ -313,6 +363,7 @@ class Job:
                 each for each in self.plan.helpers if each.role in roles and each.rank not in self.started_helpers
             ]
             self._start_more(*map(self._register_helper, wanted))
+        self.monitor.handle(event, self._coordinator, time.monotonic())
         self.job_state = self.job_state.after(event, time.monotonic())
 
     def _handle_launch_exits(self) -> None:
@@ -338,6 +389,7 @@ class Job:
         number, ranks = pipeline[0].pipeline, [process.rank for process in pipeline]
         if isinstance(action, NotifyHelpers):
             notice = {"type": "lost", "pipeline": number, "incarnation": action.incarnation, "message": action.message}
+            self.monitor.remember(notice)
             for helper in self.plan.helpers:
                 self.control.push(helper.rank, notice)
         elif isinstance(action, AbandonPipeline):
@@ -356,7 +408,8 @@ class Job:
     def _restart_helper(self, action: RestartHelper) -> None:
         helper = next(helper for helper in self.plan.helpers if helper.rank == action.rank)
         times = f"{action.incarnation} of {helper.role.restarts or self.rules.max_restarts} restarts"
-        self.console.note(f"{self._describe(action.verdict)}; it starts again ({times})")
+        remedy = "a new one takes over" if helper.role.replacements else f"it starts again ({times})"
+        self.console.note(f"{self._describe(action.verdict)}; {remedy}")
         self._start_more(self.launch_commands.helper(helper, action.incarnation))
 
     def _terminate(self, condition: Callable[[LaunchCommand], bool], ranks: Sequence[int]) -> None:
@@ -492,6 +545,8 @@ class Job:
         checkpoint = f"last checkpoint: {self.checkpoint or 'none was written'}"
         if isinstance(end, RootCause):
             who = self.plan.who(end.rank)
+            if who is self._coordinator.helper and self._coordinator.attempts:
+                return [f"heturun: {self._coordinator.attempts} new coordinators in a row have failed; {checkpoint}"]
             lost = isinstance(who, Helper) and who.role.keeps_weights
             return [f"heturun: no other server had a replica of its weights; {checkpoint}"] if lost else []
         if end.left == 0:
@@ -504,6 +559,8 @@ class Job:
         helpers = [each for each in self.job_state.helpers if each.helper.role.keeps_weights]
         servers = [str(each.helper) for each in helpers if each.dropped]
         servers += [f"{each.helper}, and started it again" for each in helpers if each.incarnation and not each.dropped]
+        if replaced := self._coordinator.incarnation:
+            servers.append(f"{self._coordinator.helper}, and replaced it{f' {replaced} times' if replaced > 1 else ''}")
         lost = "; ".join([*(self._summary_of(loss) for loss in self.job_state.losses), *servers])
         return [f"heturun: the job succeeded, but lost {lost}"] if lost else []
 
@@ -528,18 +585,34 @@ def run_job(
     """Run the job of `plan`; return 0, the exit status of the first failing rank, or 128 + signal."""
     rules = FaultPolicy(min_replicas, max_restarts, START_S if timeout_s is None else timeout_s)
     mpirun = choose(launcher, plan)
-    with _private_folder() as folder, _signals() as signals:
-        routes = find_routes(plan, folder=folder, identity=identity)
-        console = Console(plan.processes, log_dir)
-        job = Job(plan, routes, console, mpirun=mpirun, folder=folder, rules=rules)
-        console.note(*plan.notes)
-        try:
-            signals.forward = job.events
-            job.start()
-            job.serve_status(folder)
-            return job.run()
-        finally:
-            job.kill_all()
+    job: Job | None = None
+    status: int | None = None
+    with _signals() as signals:
+        while status is None:
+            with _private_folder() as folder:
+                routes, previous = find_routes(plan, folder=folder, identity=identity), job
+                console = Console(plan.processes, log_dir) if previous is None else previous.console
+                job = Job(plan, routes, console, mpirun=mpirun, folder=folder, rules=rules, previous=previous)
+                status = _run_attempt(job, previous, signals, folder)
+    return status
+
+
+def _run_attempt(job: Job, previous: Job | None, signals: _Signals, folder: Path) -> int | None:
+    """Start a job and supervise it; return what `Job.run` returns."""
+    try:
+        signals.forward = job.events
+        if previous is None:
+            job.console.note(*job.plan.notes)
+        else:
+            job.console.forget_tails()
+        while previous is not None and not previous.events.empty():  # a signal may have come between the two jobs
+            if isinstance(event := previous.events.get(), Signalled):
+                job.events.put(event)
+        job.start()
+        job.serve_status(folder)
+        return job.run()
+    finally:
+        job.kill_all()
 
 
 def _shell_status(status: int) -> int:

@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.core.config.output import CheckpointConfig
+from pipeline.core.job_restart import CHECKPOINT_DIRECTORY
 from pipeline.core.log import get_logger
 from pipeline.errors import Preempted, UserError, attempt
 from pipeline.replicas.collectives import Collectives
@@ -106,6 +107,8 @@ class CheckpointStore:
         if conflict is not None:
             self._lock.release()
             raise UserError(conflict)
+        if (control := self._collectives.world.control) is not None:
+            control.publish(CHECKPOINT_DIRECTORY, str(self._settings.checkpoint))
 
     def save(
         self,

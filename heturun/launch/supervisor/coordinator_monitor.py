@@ -1,0 +1,78 @@
+"""The launcher's part in replacing a coordinator: it ends a silent one, and names the successor to the workers.
+
+    a worker reports silence ──► probe ──► no answer, although its host acknowledged ──► kill ─┐
+    the process exits ─────────────────────────────────────────────────────────────────────────┤
+    workers look up the successor ◄── it publishes its address ◄── `elastic_policy` restarts it ◄┘
+
+A worker's report alone proves nothing, since its own link may have been down.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+from heturun.launch.events import Failed, JobEvent, Published
+from heturun.launch.supervisor.control_server import ControlServer
+from heturun.launch.supervisor.elastic_policy import HelperState
+from pipeline.cluster.channel import ControlMessage
+from pipeline.cluster.launcher_client import COORDINATOR, COORDINATOR_ALIVE, COORDINATOR_SILENT, successor_key
+
+PROBE_S = 2.0  # for the coordinator to answer a probe
+REPLACEMENT_START_S = 30.0  # for a replacement to publish its address
+
+
+class CoordinatorMonitor:
+    """Watches the coordinator of one job. Coordinators are numbered from 0, in the order in which they become ready.
+
+    Args:
+        rank: the coordinator's rank.
+        deliver: queues an event for the supervisor.
+
+    Attributes:
+        deadline: when `check` has to be called at the latest.
+    """
+
+    def __init__(self, control: ControlServer, rank: int, deliver: Callable[[JobEvent], None]) -> None:
+        self._control, self._rank, self._deliver = control, rank, deliver
+        self._number = -1  # of the newest coordinator
+        self._incarnation = 0
+        self._notices: list[ControlMessage] = []
+        self._given_up = False
+        self.deadline = inf
+
+    def remember(self, notice: ControlMessage) -> None:
+        """Keep the notice of a lost pipeline for replacements, since this coordinator may die before it reads it."""
+        self._notices.append(notice)
+
+    def handle(self, event: JobEvent, state: HelperState, now: float) -> None:
+        """React to an event; `state` is the coordinator's before it."""
+        if not isinstance(event, Published):
+            return
+        if event.key == COORDINATOR:
+            self._number, self.deadline = self._number + 1, inf
+            for notice in self._notices if self._number else ():
+                self._control.push(self._rank, notice)
+            for older in range(self._number):
+                self._control.publish(successor_key(older), f"{self._number} {event.value}")
+        elif event.key == COORDINATOR_ALIVE and state.ready:
+            self.deadline = inf
+        elif event.key == COORDINATOR_SILENT and event.value == str(self._number) and self.deadline == inf:
+            self._control.push(self._rank, {"type": "probe"})
+            self.deadline = now + PROBE_S
+
+    def check(self, state: HelperState, now: float) -> None:
+        """Kill a coordinator that has missed its deadline, and release the workers if none will follow it."""
+        if state.incarnation > self._incarnation:
+            self._incarnation, self.deadline = state.incarnation, now + REPLACEMENT_START_S
+        if state.failed_at < inf and not self._given_up:
+            self._given_up = True
+            self._control.publish(successor_key(self._number), "")
+        if now < self.deadline:
+            return
+        waited_s, self.deadline = now - self.deadline + PROBE_S, inf
+        if state.outcome.failures or (state.ready and self._control.silent_s(self._rank) > waited_s):
+            return  # it has ended already, or the probe has not reached its host
+        why = f"it did not answer for {PROBE_S:g} s" if state.ready else f"not ready after {REPLACEMENT_START_S:g} s"
+        self._deliver(Failed(self._rank, why, secondary=False, incarnation=state.incarnation))
+        self._control.abandon([self._rank], state.incarnation, "kill")
