@@ -65,9 +65,9 @@ def broadcast_resume_state(settings: Settings, collectives: Collectives, *, samp
             logger.info(f"--resume: {directory} has no checkpoint yet, so this run starts from the beginning")
         else:
             pipelines = collectives.world.num_pipelines
-        found = attempt(
-            lambda: find_resume_state(directory, settings, samples=samples, pipelines=pipelines).to_values()
-        )
+            found = attempt(
+                lambda: find_resume_state(directory, settings, samples=samples, pipelines=pipelines).to_values()
+            )
     found = collectives.broadcast_from_zero(found)
     return None if found is None else ResumeState.from_values(found)
 
