@@ -44,7 +44,7 @@ def run_recipe(
         if settings.emulate:
             train(settings, make_emulated(settings, stages=world.num_stages, pipelines=world.num_pipelines), world)
             return
-        streams = {"batch_size": settings.batch_size, "pipelines": world.num_pipelines}
+        streams: dict[str, Any] = {"batch_size": settings.batch_size, "pipelines": world.num_pipelines}
         load = partial(
             datasets.load,
             settings.dataset,
