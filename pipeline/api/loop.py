@@ -86,7 +86,7 @@ class Pipeline:
             scheduler.step()
         pipe.export("tuned")
 
-    The model is cut when the first data arrive. In one process it then follows every update. On several ranks it holds
+    The model is cut when the first data arrive. With one stage it then follows every update. With several it holds
     the weights of the rank's own stage, and the others are on the meta device.
 
     Args:
@@ -169,7 +169,7 @@ class Pipeline:
         current = self._pass = _Pass(plan, trainer.steps)
         layout, workers = self._rank.cut.recipe.batches, self.settings.workers or 0
         try:
-            batches = data.read(assignment, layout, workers=workers, timeout_s=self._world.timeout_s)
+            batches = data.read(assignment, layout, self._world, workers=workers)
             for k, batch in enumerate(batches, assignment.first):
                 current.current = plan.steps_before(assignment.batch_index(k))
                 current.done = max(current.done, current.current)

@@ -17,12 +17,13 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from pipeline.errors import UserError, attempt
 from pipeline.settings import Settings
+from pipeline.stage.optim.bound import MEMBER_LISTS
 from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train.checkpointing.directory import checkpoints, find_latest
 from pipeline.train.checkpointing.json_state import decode, encode
 from pipeline.train.checkpointing.resume import ResumeState, find_resume_state
 from pipeline.train.stepped import LOOP_STATE, SteppedTrainer
-from pipeline.train.user_optimizer import MEMBER_LISTS, UserOptimizerState, check_same_optimizer
+from pipeline.train.user_optimizer import UserOptimizerState, check_same_optimizer
 
 
 class LoopCheckpoints:

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from pipeline.cluster.world import World
 from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.data.loader import Batch, Key, MicrobatchFeed
 from pipeline.datasets.base import Split
@@ -31,15 +32,13 @@ class LoopData:
         """Return whether it reads this data set, which must not have changed its length."""
         return data is self.data and collate is self.collate and len(self.source) == self.split.size
 
-    def read(
-        self, assignment: BatchAssignment, layout: BatchFormat, *, workers: int, timeout_s: float
-    ) -> Iterator[Any]:
+    def read(self, assignment: BatchAssignment, layout: BatchFormat, world: World, *, workers: int) -> Iterator[Any]:
         """Yield the assignment's batches as the loss function takes them, read by `workers` processes."""
-        sampler = WholeBatches(assignment)
+        sampler = WholeBatches(assignment, world.stage)
         if workers and not self.source.stream:
             samples = _Flattened(self.source, layout)
             feed = MicrobatchFeed(
-                samples, sampler, start_microbatch=assignment.first, workers=workers, timeout_s=timeout_s
+                samples, sampler, start_microbatch=assignment.first, workers=workers, timeout_s=world.timeout_s
             )
             yield from (layout.unflatten(tensors) for _, tensors in feed)
             return

@@ -84,7 +84,7 @@ class LoopRank:
         collectives = ElasticCollectives(world, settings) if elastic else StaticCollectives(world)
         rank = prepare_rank(settings, task, collectives, hooks=_ShareWeights(task))
         self.trainer = SteppedTrainer(rank.plan, rank.task, collectives, rank.transport, rank.slowdowns)
-        if world.size > 1 and not self._on_meta:
+        if world.num_stages > 1 and not self._on_meta:
             release_weights(model, self.cut)
         self._cleanup = ExitStack()
         self._cleanup.enter_context(rank.machine.until_preempted())
@@ -98,7 +98,7 @@ class LoopRank:
             if id(tensor) in values and not tensor.is_meta:
                 tensor.data = values[id(tensor)]  # on the stage's device
         put_weights(self._model, live)
-        if self._world.size == 1 and not is_on_meta(self._model):
+        if self._world.num_stages == 1 and not is_on_meta(self._model):
             self._model.to(self._world.device)
 
     def agree(self, action: str) -> None:

@@ -90,12 +90,15 @@ class PassPlan:
 
 @dataclass(frozen=True)
 class WholeBatches:
-    """A `MicrobatchSampler` of an assignment's whole batches."""
+    """A `MicrobatchSampler` of an assignment's whole batches, on one stage of the pipeline."""
 
     assignment: BatchAssignment
+    stage: int
     count = None
 
     def keys(self, k: int) -> list[tuple[int, int]]:
+        if self.stage:  # the first stage announces one batch more, and its step ends only when that was received
+            self.assignment.batch_indices.batch_index(k + 1)
         sampler, index = self.assignment.plan, self.assignment.batch_indices.batch_index(k)
         parts = () if index is None else range(index * sampler.microbatches, (index + 1) * sampler.microbatches)
         return [key for part in parts for key in sampler.keys(part)]
@@ -193,6 +196,7 @@ class SteppedTrainer(Trainer):
         if self.collectives.is_elastic:
             while self.assignment.batch_indices.batch_index(self._counted) is not None:
                 self.end_batch()
+            self.transport.flush()
             self.replicas.final_sync()
             own = {"steps": float(self.steps - self._steps_before_pass), "left": float(not finished), "ranks": 1.0}
             total = self.collectives.sum_over_all(own)
@@ -284,7 +288,7 @@ class SteppedTrainer(Trainer):
             live = tuple(self.collectives.elastic_group.live_pipelines())
         self.task = replace(self.task, val=data)
         sums = self._validate(pipelines=len(live), pipeline=live.index(self.world.pipeline))
-        return self.task.criterion.means(self.collectives.sum_over_all(sums))
+        return self.task.criterion.means(self.collectives.sum_over_all(sums or {}))
 
     def load(self, resume: ResumeState | None) -> None:
         """Load a checkpoint, or else the weights of --init if there are any, and synchronise the replicas."""
