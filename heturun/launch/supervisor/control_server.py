@@ -91,6 +91,10 @@ class PushQueues:
             else:
                 self._waiting.setdefault(rank, []).append(message)
 
+    def silent_s(self, rank: int) -> float:
+        with self._lock:
+            return self._channels[rank].silent_s if rank in self._channels else 0.0
+
 
 class Announcements:
     """Messages for all agents and processes; one that connects later gets the newest of each type."""
@@ -115,10 +119,6 @@ class Announcements:
             self.newest[message["type"]] = message
             for channel in self._channels:
                 _send(channel, message)
-
-    def silent_s(self, rank: int) -> float:
-        with self._lock:
-            return self._channels[rank].silent_s if rank in self._channels else 0.0
 
 
 class AgentRanks(NamedTuple):
