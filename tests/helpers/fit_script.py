@@ -54,7 +54,7 @@ def main() -> None:
     keywords = {"optimizer": "sgd", "learning_rate": RATE, "momentum": 0, "epochs": 3}
     keywords |= json.loads(os.environ.get("FIT_KEYWORDS", "{}"))
     for _ in range(2 if case == "twice" else 1):
-        torch.manual_seed(int.from_bytes(os.urandom(4)))
+        torch.manual_seed(int.from_bytes(os.urandom(4), "big"))
         model = Tied()
         if rank == 0:
             torch.save(model.state_dict(), "initial.pt")

@@ -91,7 +91,8 @@ class ControlPlane:
         own = ["--kubeconfig", str(self.folder / "config"), "--cache-dir", str(self.folder / "cache")]
         command = self.net.command("api", ["kubectl", *own, *words])
         done = subprocess.run(command, input=given, capture_output=True, text=True, timeout=90)
-        assert not (check and done.returncode), done.stderr
+        deleted = words[0] == "patch" and "NotFound" in done.stderr  # as the controller does to a failed Job's pods
+        assert not check or deleted or done.returncode == 0, done.stderr
         return done.stdout
 
     def items(self, kinds: str) -> list[Object]:
