@@ -103,9 +103,10 @@ def profile_blocks(
             once = partial(_once, module, tensors, clock, autocast, finish)
             memory = partial(_memory, module, tensors, autocast, finish)
             kept, more = memory()
+            copied = _bytes(tensors)  # `_memory` works on a copy of the inputs
             tensors, forward_s, backward_s = _median_of(once, repeats=repeats, warmup=warmup)
             if kernels:  # after the warm-up, which selects them
-                more = max(more, peak_allocated_bytes(memory, device) - kept)
+                more = max(more, peak_allocated_bytes(memory, device) - kept - copied)
             owned = [each for name, each in built.named_parameters() if block.prefix + name not in model.ties]
             update_s = 0.0 if make_step is None else _update_s(owned, make_step, clock, repeats=repeats)
             sizes = _sizes(block.name, module, tensors, kept, more)

@@ -189,6 +189,7 @@ def wrap_script(folder: Path, script: Path, machine: Machine | None = DEFAULT, t
 
 def run_script(script: str, machine: Machine | None, folder: str, deadline: float) -> None:
     """The body of the script that `wrap_script` writes."""
+    faulthandler.enable()
     faulthandler.dump_traceback_later(max(deadline - time.time(), 0.1))
     if machine is not None:
         machine.install()

@@ -305,5 +305,5 @@ def test_what_does_not_go_with_reading_on_is_refused(flags: dict[str, object], p
 @thorough
 def test_it_learns_more_of_wikipedia_than_how_often_words_come() -> None:
     text = str(shared_data("wiki") / "wiki.test.raw")
-    printed = run("reading.py", "--text", text, "--num_epochs", "2")
+    printed = run("language_model.py", "--text", text, "--num_epochs", "2")
     assert float(printed.split()[-3]) <= 0.6, printed
