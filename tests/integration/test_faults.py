@@ -114,6 +114,7 @@ def test_a_pipeline_that_starts_again_finds_the_new_coordinator(tmp_path: Path) 
         assert check_state_transfers(job) and "another job" not in job.text()
 
 
+@thorough
 def test_an_all_reduce_job_starts_again_from_its_checkpoint_and_ends_with_the_same_weights(tmp_path: Path) -> None:
     def run(name: str, *, kill: bool) -> dict[str, torch.Tensor]:
         folder = tmp_path / name

@@ -85,7 +85,7 @@ class Hello(NamedTuple):
     stage: int
     pipeline: int
     incarnation: int  # how many times the process has been restarted
-    mesh: str  # its peer-to-peer address
+    address: str  # its peer-to-peer address
     timeout_s: float  # how long its requests may wait for other workers
     rules: JobRules
 
@@ -246,7 +246,7 @@ class StateSource(NamedTuple):
     """The replica to copy from, and its address; the requester itself if no live replica has newer weights."""
 
     pipeline: int
-    mesh: str
+    address: str
 
 
 class Suspect(NamedTuple):
@@ -312,7 +312,7 @@ REQUESTS: dict[str, RequestKind] = {
     "clock": RequestKind(AwaitClock, ClockTime),
     "gather": RequestKind(GatherValue, Gathered),
     "first": RequestKind(ProposeFirst, Agreed, survives_fence=True),  # likewise
-    "tell": RequestKind(SendToLogger, Ack, waited_for=False),
+    "forward": RequestKind(SendToLogger, Ack, waited_for=False),
     "state source": RequestKind(FindStateSource, StateSource),
     "refreshed": RequestKind(StateCopied, WelcomeReply),
     "suspect": RequestKind(Suspect, Ack, waited_for=False),
@@ -376,11 +376,11 @@ class PipelineLost(NamedTuple):
 
 
 class PipelineJoined(NamedTuple):
-    """A pipeline has rejoined; `mesh` is the address of its replica of the receiver's stage."""
+    """A pipeline has rejoined; `address` is the address of its replica of the receiver's stage."""
 
     pipeline: int
     generation: int
-    mesh: str
+    address: str
 
 
 class ServerLost(NamedTuple):
@@ -439,7 +439,7 @@ NOTIFICATIONS: dict[str, type[Message]] = {
     "server returned": ServerReturned,
     "fenced": DeclaredLost,
     "present": MembershipSnapshot,
-    "told": ForwardedValue,
+    "forwarded": ForwardedValue,
     "stop": JobStopped,
     "replaced": Superseded,
 }

@@ -192,8 +192,8 @@ class Session:
 
     def told(self) -> list[Any]:
         """Return the values forwarded to this worker since the last call."""
-        told, self._forwarded = self._forwarded, []
-        return told
+        values, self._forwarded = self._forwarded, []
+        return values
 
     # --- in: this worker's requests
 
@@ -403,7 +403,7 @@ class Session:
         peers = {index: address for index, address in self.peers.items() if index != pipeline}
         if isinstance(notification, PipelineJoined):
             live.add(pipeline)
-            peers[pipeline] = notification.mesh
+            peers[pipeline] = notification.address
         self.generations = {**self.generations, pipeline: notification.generation}
         self.live, self.peers = tuple(sorted(live)), dict(sorted(peers.items()))
         self._events.append(notification)

@@ -93,15 +93,15 @@ def state_source(job: JobState, requester: Requester, request: FindStateSource, 
     if job.over:
         return Refusal("over", OVER)
     if job.is_live(member) and not member.behind:
-        return StateSource(member.pipeline, member.mesh)
+        return StateSource(member.pipeline, member.address)
     first = job.membership.team_of(job.membership.pipeline_of(member))[0]
     if job.is_live(member) and first.index != member.pipeline:
-        return StateSource(first.index, first.members[member.stage].mesh)
+        return StateSource(first.index, first.members[member.stage].address)
     candidates = [pipeline.index for pipeline in job.membership.current if pipeline.index != member.pipeline]
     if not candidates:
         return Refusal("too few", f"no other replica of stage {member.stage} is live to copy from")
     chosen = job.membership.choose_state_source(job.membership.pipeline_of(member), candidates, request.not_from)
-    return StateSource(chosen, job.membership.pipelines[chosen].members[member.stage].mesh)
+    return StateSource(chosen, job.membership.pipelines[chosen].members[member.stage].address)
 
 
 def refreshed(job: JobState, requester: Requester, request: StateCopied, now: float) -> Message | None:
@@ -223,7 +223,7 @@ def first(job: JobState, requester: Requester, request: ProposeFirst, now: float
     return Agreed(job.first_values.give(request.segment, request.key, request.value))
 
 
-def tell(job: JobState, requester: Requester, request: SendToLogger, now: float) -> Message:
+def forward(job: JobState, requester: Requester, request: SendToLogger, now: float) -> Message:
     if job.membership.live:
         logging_rank = job.membership.pipelines[min(job.membership.live)].members[job.rules.stages - 1]
         job.replies.push(ForwardedValue(request.value), [logging_rank])
@@ -246,6 +246,6 @@ HANDLERS: dict[type[Message], Handler] = {
     ServerFilled: server_filled,
     Suspect: suspect,
     SuspectServer: suspect_server,
-    SendToLogger: tell,
+    SendToLogger: forward,
     WavePushed: wave,
 }

@@ -423,8 +423,8 @@ class JobState:
             pipeline.come_back()
             self.notes.append(f"pipeline {pipeline.index} is live again (generation {pipeline.generation})")
             for other in self.membership.others(pipeline):
-                mesh = pipeline.members[other.stage].mesh
-                self.replies.push(PipelineJoined(pipeline.index, pipeline.generation, mesh), [other])
+                address = pipeline.members[other.stage].address
+                self.replies.push(PipelineJoined(pipeline.index, pipeline.generation, address), [other])
             self.work_queue.joined(pipeline.index, self.work_queue.next_k(pipeline.index))
             self.clock.joined(pipeline.index)
             for member in pipeline.members.values():

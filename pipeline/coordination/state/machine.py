@@ -5,7 +5,7 @@
       begin, batch ───────────────► WorkQueue: batch assignment
       ready, final ───────────────► GroupScheduler: groups
       gather, first ──────────────► Gathers, FirstValues
-      tell ───────────────────────► the logging rank ──────────────► told
+      forward ────────────────────► the logging rank ──────────────► forwarded
       ping, silence, suspect ─────► Membership: failure detection ─► lost, fenced, stop
       state source, refreshed ────► Membership: rejoining ─────────► joined
 

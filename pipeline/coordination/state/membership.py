@@ -75,7 +75,7 @@ class Member:
     rank: int
     stage: int
     pipeline: int
-    mesh: str
+    address: str
     timeout_s: float
     last_seen: float
     segment: int = -1  # the last segment that it has begun
@@ -171,7 +171,7 @@ class Membership:
         """Register a new worker."""
         stage, pipeline = hello.stage, hello.pipeline
         rank = pipeline * self.rules.stages + stage
-        member = Member(member_id, rank, stage, pipeline, hello.mesh, hello.timeout_s, now)
+        member = Member(member_id, rank, stage, pipeline, hello.address, hello.timeout_s, now)
         self.members[member_id] = self.pipelines[pipeline].members[stage] = member
         return member
 
@@ -204,7 +204,7 @@ class Membership:
         return MembershipSnapshot(
             live=tuple(other.index for other in live),
             generations=tuple(other.generation for other in self.pipelines),
-            peers=tuple((other.index, other.members[stage].mesh) for other in live),
+            peers=tuple((other.index, other.members[stage].address) for other in live),
             lost_servers=tuple(sorted(self.servers.ring.lost)),
             returned_servers=tuple(sorted(self.servers.returned.items())),
         )

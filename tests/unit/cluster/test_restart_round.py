@@ -41,7 +41,7 @@ from pipeline.cluster.world import join_world
 from pipeline.replicas.collectives import StaticCollectives
 folder = Path(sys.argv[1])
 restarted = (folder / "crashed").exists()
-world = join_world("1x2", timeout_s=40)
+world = join_world("1x2", timeout_s=40, directory=folder)
 others = StaticCollectives(world)
 others.connect()
 others.barrier()

@@ -55,8 +55,10 @@ class Job:
 
     def hello(self, pipeline: int, stage: int = 0, incarnation: int = 0, **fields: Any) -> int:
         known = {"stage": stage, "pipeline": pipeline, "incarnation": incarnation, "timeout_s": 100.0}
-        mesh = f"host{pipeline}:{stage}.{incarnation}"
-        return self.say("hello", pipeline, stage, incarnation, **{**known, "mesh": mesh, "rules": self.rules, **fields})
+        address = f"host{pipeline}:{stage}.{incarnation}"
+        return self.say(
+            "hello", pipeline, stage, incarnation, **{**known, "address": address, "rules": self.rules, **fields}
+        )
 
     def start(self) -> Job:
         for pipeline in range(self.rules.pipelines):
@@ -164,10 +166,10 @@ def test_the_time_limit_of_the_start_names_who_is_missing() -> None:
 
 def test_what_is_told_comes_to_the_last_stage_of_the_first_live_pipeline_only() -> None:
     job = Job(stages=2, pipelines=3).start()
-    assert job.reply(job.say("tell", 1, 1, value=[1, 2])) is not None
+    assert job.reply(job.say("forward", 1, 1, value=[1, 2])) is not None
     job.lose(0)
-    job.say("tell", 2, 1, value="later")
-    told = {name: [m["value"] for m in messages if m.get("type") == "told"] for name, messages in job.told.items()}
+    job.say("forward", 2, 1, value="later")
+    told = {name: [m["value"] for m in messages if m.get("type") == "forwarded"] for name, messages in job.told.items()}
     assert {name: values for name, values in told.items() if values} == {
         job.name(0, 1): [[1, 2]], job.name(1, 1): ["later"],
     }  # fmt: skip
@@ -463,7 +465,7 @@ def test_a_pipeline_is_live_again_when_all_its_stages_have_copied() -> None:
     assert [job.batch_index(1, k)["batch_index"] for k in range(3)] == [0, 1, 2]
     job.lose(1)
     state_source = job.reply(job.say("state source", 1, 0, not_from=-1))
-    assert state_source is not None and state_source["mesh"] == f"host{state_source['pipeline']}:0.0"
+    assert state_source is not None and state_source["address"] == f"host{state_source['pipeline']}:0.0"
     first = job.say("refreshed", 1, 0)
     assert job.reply(first) is None and job.state_machine.live == (0, 2)
     second = job.say("refreshed", 1, 1)
@@ -471,7 +473,7 @@ def test_a_pipeline_is_live_again_when_all_its_stages_have_copied() -> None:
         assert welcome is not None and (welcome["g"], welcome["segment"], welcome["k"]) == (1, 0, 3)
     assert job.state_machine.live == (0, 1, 2)
     (joined,) = job.pushes("joined", 2, 1)
-    assert joined == {"type": "joined", "pipeline": 1, "g": 1, "mesh": "host1:1.0"}
+    assert joined == {"type": "joined", "pipeline": 1, "g": 1, "address": "host1:1.0"}
     assert job.batch_index(1, 3)["batch_index"] == 0  # handed out again
     waiting = [job.ready(pipeline) for pipeline in range(3)]
     assert job.members(waiting[0]) == [0, 1, 2]
@@ -514,7 +516,7 @@ def test_processes_that_were_started_again_come_back() -> None:
     assert job.state_machine.live == (0, 1)
     assert [job.reply(number)["k"] for number in numbers] == [1, 1]  # type: ignore[index]
     (joined,) = job.pushes("joined", 0, 1)
-    assert joined["mesh"] == "host1:1.1" and joined["g"] == 2
+    assert joined["address"] == "host1:1.1" and joined["g"] == 2
     assert job.error(job.ready(1, 0)) == "replaced"
     assert job.pushes("replaced", 1, 0) == []
     job.say("ping", 1, 0)
@@ -529,7 +531,7 @@ def test_processes_that_were_started_again_come_back() -> None:
                     "stage": 0,
                     "pipeline": 1,
                     "incarnation": 0,
-                    "mesh": "",
+                    "address": "",
                     "timeout_s": 1.0,
                     "rules": job.rules,
                 },

@@ -54,7 +54,7 @@ def test_a_file_that_makes_no_sense_is_one_line(
 
 RULES = asdict(JobRules(stages=2, pipelines=2))
 HELLO = {
-    "type": "hello", "n": 1, "g": 0, "stage": 0, "pipeline": 0, "incarnation": 0, "mesh": "", "timeout_s": 9.0,
+    "type": "hello", "n": 1, "g": 0, "stage": 0, "pipeline": 0, "incarnation": 0, "address": "", "timeout_s": 9.0,
     "rules": RULES,
 }  # fmt: skip
 
@@ -103,7 +103,8 @@ ODD = (
     RULES,
 )
 KINDS = (
-    "hello", "ready", "batch", "final", "gather", "first", "tell", "state source", "refreshed", "suspect", "bye", "ping", "?",
+    "hello", "ready", "batch", "final", "gather", "first", "forward", "state source", "refreshed", "suspect", "bye",
+    "ping", "?",
 )  # fmt: skip
 FIELDS: dict[str, Any] = {
     **HELLO, "g": 0, "a": 0, "segment": 0, "k": 0, "step": 1, "scope": "all", "key": "k", "fold": "any", "value": 1,
@@ -149,7 +150,7 @@ def test_a_value_that_can_just_be_read_ends_nobody(depth: int) -> None:
     value = "[" * depth + "]" * depth
     for number, fields in enumerate(
         (
-            '"type":"tell"',
+            '"type":"forward"',
             '"type":"first","key":"x","segment":-1',
             '"type":["first"]',
             '"type":"ready","step":1,"scope":1',
