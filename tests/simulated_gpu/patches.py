@@ -14,7 +14,6 @@ from tests.simulated_gpu import cuda_only, distributed, kernels, machine, stream
 from tests.simulated_gpu.memory import memory_of
 
 CARD = SimpleNamespace(name="simulated GPU", total_memory=16 << 30, major=8, minor=0, multi_processor_count=1)
-_vtables = []  # C++ points into them
 
 
 def install(properties: machine.Machine) -> None:
@@ -54,7 +53,7 @@ def _pretend_context() -> None:
     table = (ctypes.c_void_p * 128).from_buffer_copy(ctypes.string_at(pointer.value - 8 * header, 128 * 8))
     table[header + has_primary_context] = table[header + is_built]
     pointer.value = ctypes.addressof(table) + 8 * header
-    _vtables.append(table)
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(table))  # never freed: C++ uses it after Python has finalised
 
 
 def _patch_torch_cuda() -> None:
