@@ -228,6 +228,7 @@ class Injector:
 
     def _break_link(self, how: str) -> None:
         assert self._net is not None
+        self._servers.clear()  # the outage may cost servers, and then any of them may hold the last copy
         source, to = self._random.sample(NAMES, 2)
         if how == "one-way":
             with self._net.one_way(source, to):
