@@ -32,12 +32,18 @@ class BatchGate:
         self._promised = 0  # the batches below this one will be trained
         self._broken = ""
         self._cut_at = 0  # it may lie in the next segment, which other ranks have begun already
-        self.stop = 0
+        self._scheduled_stop = self.stop = 0
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether the current segment ends before its scheduled end."""
+        return self.stop < self._scheduled_stop
 
     def begin(self, first: int, stop: int) -> None:
         """Start a segment with the batches [first, stop), of which at least one will be trained."""
         with self._lock:
-            self._promised, self.stop = first + 1, min(stop, self._cut_at) if self._cut_at > first else stop
+            self._promised, self._scheduled_stop = first + 1, stop
+            self.stop = min(stop, self._cut_at) if self._cut_at > first else stop
 
     def batch_index(self, k: int) -> int | None:
         if k < self._promised:

@@ -95,10 +95,9 @@ class StaticReplicas:
 
     @torch.no_grad()
     def final_sync(self) -> None:
-        segments, stop = self._assignment.segments, self.gate.stop
-        early = stop < segments.batch_indices(self.segment)[1]
+        early = self.gate.is_cut
         if early:
-            segments.end_early(self.segment, stop)
+            self._assignment.segments.end_early(self.segment, self.gate.stop)
         if self._pipelines == 1:
             return
         buffers = self._stage.floating_buffers()
@@ -115,7 +114,7 @@ class StaticReplicas:
     def _gather_statistics(self, flat: Tensor, buffers: list[Tensor]) -> dict[str, Tensor]:
         rows = [torch.empty_like(flat) for _ in range(self._pipelines)]
         dist.all_gather(rows, flat, group=self._collectives.column())
-        columns = torch.stack(rows).split([buffer.numel() for buffer in buffers], dim=1)
+        columns = torch.split(torch.stack(rows), [buffer.numel() for buffer in buffers], dim=1)
         by_address = {buffer.data_ptr(): column for buffer, column in zip(buffers, columns, strict=True)}
         return {
             name: by_address[live.data_ptr()].reshape(self._pipelines, *live.shape).clone()
