@@ -14,7 +14,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from heturun.launch.process_plan import ProcessPlan, value_of
+from heturun.launch.script_options import uses_api, with_variable_flags
 from pipeline.core.config.output import DEFAULT_GRACE_S
+from pipeline.core.extra_arguments import ADDED_ARGS
+from pipeline.core.training_script import read_api_call
 from pipeline.errors import UserError
 
 CPUS_PER_GPU = 4  # for a worker and its data loader
@@ -34,12 +37,13 @@ trap 'kill -TERM $pid' TERM
 while kill -0 $pid 2>/dev/null; do wait $pid; done  # a signal interrupts wait
 wait $pid
 status=$?
-
+{requeue}exit $status
+"""
+REQUEUE = """
 # After the warning signal, continue in a new allocation{proviso}.
 if [ $status = $((128 + $(kill -l USR1))) ]{progress}; then
     scontrol requeue "$SLURM_JOB_ID"
 fi
-exit $status
 """
 
 
@@ -49,14 +53,17 @@ def batch_script(plan: ProcessPlan, *, options: Sequence[str], grace_s: float | 
     Raises:
         UserError: a requeued job would not continue from its own checkpoints.
     """
-    command, checkpoints = _resumable(plan)
+    command, checkpoints, saves = _resumable(plan)
     latest = f"$(cat {checkpoints}/latest 2>/dev/null)"
+    requeue = REQUEUE.format(
+        proviso=", unless this one saved nothing" if checkpoints else "",
+        progress=f' && [ "{latest}" != "$started_from" ]' if checkpoints else "",
+    )
     body = BODY.format(
         directory=shlex.quote(plan.directory),
         remember=f"started_from={latest}\n" if checkpoints else "",
         heturun=f"{shlex.join([sys.executable, '-m', 'heturun', *options])} {command}",
-        proviso=", unless this one saved nothing" if checkpoints else "",
-        progress=f' && [ "{latest}" != "$started_from" ]' if checkpoints else "",
+        requeue=requeue if saves else "",  # a job that starts afresh would reach the time limit for ever
     )
     warning = f"--signal=B:USR1@{_warning_s(plan, grace_s)}"
     directives = ["--job-name=heturun", *_resources(plan), "--requeue", "--open-mode=append", warning]
@@ -65,7 +72,7 @@ def batch_script(plan: ProcessPlan, *, options: Sequence[str], grace_s: float | 
 
 def _warning_s(plan: ProcessPlan, grace_s: float | None) -> int:
     """Return how long before the time limit Slurm is to warn, from heturun's --grace and the command's."""
-    given = value_of(plan.command, "--grace") or ""
+    given = value_of(with_variable_flags(plan.command, plan.env), "--grace") or ""
     graces = [DEFAULT_GRACE_S if grace_s is None else grace_s, float(given) if re.fullmatch(r"\d+\.?\d*", given) else 0]
     return min(math.ceil(max(graces)) + WARNING_MARGIN_S, MAX_WARNING_S)
 
@@ -74,7 +81,8 @@ def _resources(plan: ProcessPlan) -> list[str]:
     """Return sbatch's options for the plan's hosts. Every node gets what the fullest one needs."""
     workers = [len(plan.on(node.host)) for node in plan.nodes]
     gpus = [int(each.device.removeprefix("gpu")) + 1 for each in plan.processes if each.device.startswith("gpu")]
-    if plan.placement is None and not gpus and value_of(plan.command, "--device") == "cuda":
+    device = value_of(with_variable_flags(plan.command, plan.env), "--device")
+    if plan.placement is None and not gpus and device == "cuda":
         gpus = workers
     uneven = plan.placement is None and len(set(workers)) > 1  # the number of tasks is then the number of replicas
     if uneven and gpus:
@@ -86,22 +94,32 @@ def _resources(plan: ProcessPlan) -> list[str]:
     return [*options, f"--gpus-per-node={max(gpus)}", f"--cpus-per-task={CPUS_PER_GPU}"] if gpus else options
 
 
-def _resumable(plan: ProcessPlan) -> tuple[str, str | None]:
-    """Return the command with the options that a requeue needs, and its checkpoint directory, both as shell text.
+def _resumable(plan: ProcessPlan) -> tuple[str, str | None, bool]:
+    """Return the command with the flags that a requeue needs, its checkpoint directory if known, and whether it saves.
 
-    Another program than a training script keeps its options, unless it has --checkpoint; its directory is unknown.
+    The first two are shell text. Only train_resnet.py and its like get a default directory: others may reject it.
     """
-    command, directory = shlex.join(plan.command), value_of(plan.command, "--checkpoint")
-    source = value_of(plan.command, "--resume")
-    source = None if source is None or source.startswith("-") else source
+    flags, api_call = with_variable_flags(plan.command, plan.env), None
+    if plan.training_script is not None and uses_api(plan.command):
+        api_call = read_api_call(plan.training_script.path)
+        flags = [*(word for words in api_call.keywords.values() for word in words), *flags]
+    directory, source = value_of(flags, "--checkpoint"), value_of(flags, "--resume")
+    source = source if source and not source.startswith("-") else None
     if source is not None and (directory is None or Path(source) != Path(directory)):
         raise UserError(
             f"--print slurm: with --resume {source}, every requeue would go back to that checkpoint; give "
             "--checkpoint DIR --resume, with the checkpoint to start from in DIR"
         )
-    resume = "" if source is not None or "--resume" in plan.command else " --resume"
-    if directory is not None:
-        return command + resume, shlex.quote(directory)
-    if plan.training_script is not None:
-        return f"{command} --checkpoint {JOB_CHECKPOINTS}{resume}", JOB_CHECKPOINTS
-    return command, None
+    command, resumes = shlex.join(plan.command), source is not None or "--resume" in flags
+    quoted = None if directory is None else shlex.quote(directory)
+    if api_call is not None and (directory is not None or "checkpoint" in api_call.unknown):
+        resumes = resumes or "resume" in api_call.unknown
+        return command if resumes else f"--env {ADDED_ARGS}=--resume {command}", quoted, True
+    if directory is None and (api_call is not None or plan.training_script is None):
+        print(
+            "heturun: warning: without --checkpoint DIR, the job saves nothing and ends at its time limit",
+            file=sys.stderr,
+        )
+        return command, None, False
+    added = [f"--checkpoint {JOB_CHECKPOINTS}"] * (directory is None) + ["--resume"] * (not resumes)
+    return " ".join([command, *added]), quoted or JOB_CHECKPOINTS, True

@@ -136,6 +136,17 @@ def test_the_batch_script_asks_for_the_plans_nodes_and_can_be_requeued(capsys: p
     assert "--checkpoint checkpoints/slurm-$SLURM_JOB_ID --resume &" in text
 
 
+def test_a_script_that_calls_fit_keeps_its_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    script = tmp_path / "own.py"
+    script.write_text("import heturun\nheturun.fit(model, data, checkpoint='ck', argv=[])")
+    text = printed(capsys, "-w", "2", "python3", str(script), "--own-flag")
+    assert f"--env HETURUN_ADDED_ARGS=--resume python3 {script} --own-flag &" in text and "cat ck/latest" in text
+    script.write_text("import heturun\nheturun.Pipeline(model, optimizer)")
+    assert main(["--print", "slurm", "python3", str(script)]) == 0
+    text, warning = capsys.readouterr()
+    assert "--resume" not in text and "scontrol requeue" not in text and "the job saves nothing" in warning
+
+
 @pytest.mark.parametrize(
     ("words", "complaint"),
     [
