@@ -47,14 +47,14 @@ class _Pass:
 
     Attributes:
         steps_before: the job's steps when it began.
-        current, done: the job's steps in it before the batch at hand, and those that `progress` counts.
+        done, after_step: the job's steps in it that `progress` counts, now and once the batch at hand is trained.
         is_left: whether the user's loop has been left before its end.
     """
 
     plan: PassPlan
     steps_before: int
-    current: int = 0
-    done: int = 0
+    done: float = 0.0
+    after_step: float = 0.0
     is_left: bool = False
 
 
@@ -171,8 +171,8 @@ class Pipeline:
         try:
             batches = data.read(assignment, layout, self._world, workers=workers)
             for k, batch in enumerate(batches, assignment.first):
-                current.current = plan.steps_before(assignment.batch_index(k))
-                current.done = max(current.done, current.current)
+                before, current.after_step = plan.steps_around(assignment.batch_index(k))
+                current.done = max(current.done, before)  # the batches of a lost pipeline come late
                 yield batch
                 trainer.end_batch()
         finally:
@@ -209,7 +209,7 @@ class Pipeline:
                 rank.agree("step")
             self.metrics = rank.trainer.step(inputs, tuple(weights for _, weights in parts))
             if self._pass is not None:
-                self._pass.done = max(self._pass.done, self._pass.current + 1)
+                self._pass.done = max(self._pass.done, self._pass.after_step)
             return self.metrics["loss"]
 
     def _check_step(self) -> None:
@@ -253,7 +253,7 @@ class Pipeline:
         """
         current, max_steps = self._pass, self.settings.max_steps
         if current is None or current.is_left:
-            steps, within = self.steps, None
+            steps, within = float(self.steps), None
         else:
             steps, within = current.steps_before + current.done, current.plan.fraction(current.done)
         if self._has_own_batches and max_steps is None:

@@ -27,6 +27,7 @@ from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.report.training_log import NullTrainingLog
 from pipeline.schedules import program as schedules
 from pipeline.schedules.validator import validate
+from pipeline.sync import make_synchroniser
 from pipeline.train.build_replicas import plan_segments
 from pipeline.train.checkpointing.resume import ResumeState
 from pipeline.train.plan import RunPlan, Split, Task
@@ -63,6 +64,7 @@ class PassPlan:
 
     Attributes:
         per_step: global batches per step of the job: the number of pipelines if batches are dispatched, else 1.
+        even: whether each pipeline takes one batch of every step.
     """
 
     sampler: TrainSampler
@@ -70,17 +72,21 @@ class PassPlan:
     stop: int
     end: int
     per_step: int
+    even: bool
 
-    def steps_before(self, batch_index: int) -> int:
-        """Return the job's steps in this pass before a global batch."""
-        return (batch_index - self.first) // self.per_step
+    def steps_around(self, batch_index: int) -> tuple[float, float]:
+        """Return the job's steps in this pass before and after a global batch; unless `even`, it is part of a step."""
+        before = batch_index - self.first
+        if self.even:
+            return before // self.per_step, before // self.per_step + 1
+        return before / self.per_step, (before + 1) / self.per_step
 
     @property
     def steps(self) -> int:
         """The steps of the pass; where fast pipelines take more batches, the mean over the pipelines."""
         return -(-(self.stop - self.first) // self.per_step)
 
-    def fraction(self, steps: int) -> float:
+    def fraction(self, steps: float) -> float:
         """Return the fraction of the epoch that is done after `steps` steps of this pass."""
         whole, left = (
             -(-batches // self.per_step) for batches in (self.sampler.batches_per_epoch, self.end - self.first)
@@ -173,7 +179,8 @@ class SteppedTrainer(Trainer):
             return self.plan_pass(data)
         steps_left = max(0, (self.settings.max_steps or ENDLESS) - self.steps)
         stop = min(end, first + steps_left * segments.pipelines)
-        return PassPlan(sampler=sampler, first=first, stop=stop, end=end, per_step=segments.pipelines)
+        even = make_synchroniser(self.settings).even
+        return PassPlan(sampler=sampler, first=first, stop=stop, end=end, per_step=segments.pipelines, even=even)
 
     def begin_pass(self, planned: PassPlan) -> BatchAssignment:
         """Begin a segment, and return this pipeline's batches in it."""
