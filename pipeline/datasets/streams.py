@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 from PIL.Image import Image
 from torch import Tensor
-from torch.utils.data import IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 
 from pipeline.core.log import get_logger
 from pipeline.data.sampler import ENDLESS
@@ -34,6 +34,8 @@ _END = object()
 
 def is_stream(data: Any) -> bool:
     """Whether a data set can only be iterated over. Hugging Face's streams have a `__getitem__`, for columns."""
+    if isinstance(data, DataLoader):  # it yields batches, not samples
+        return False
     indexed = hasattr(data, "__getitem__") and hasattr(data, "__len__")
     return isinstance(data, IterableDataset) or (isinstance(data, Iterable) and not indexed)
 

@@ -30,8 +30,8 @@ def options_of(proposal: Proposal, *, placement: str) -> list[str]:
     """Return the training script's arguments for a proposal."""
     strategy = proposal.strategy
     argv = ["--placement", placement, "--pipeline", strategy.schedule, "--sync", strategy.synchroniser]
-    argv += ["--microbatches", str(strategy.parts)] if strategy.parts else []
     argv += ["--batch-size", ",".join(map(str, proposal.batch_sizes))] if proposal.batch_sizes else []
+    argv += ["--microbatches", str(strategy.parts)] if strategy.parts else []
     return argv + (["--partition", ",".join(map(str, proposal.counts))] if proposal.num_stages > 1 else [])
 
 

@@ -166,12 +166,7 @@ def plan_run(
         ties = ties_of(task.model, counts, stages_per_worker=settings.num_stages_per_worker)
         least = min_microbatch_size(settings, task, position, pipelines=pipelines)
     size = samples_read(settings, task.train.size, pipelines=pipelines)
-    if size < (total := task.train.size):
-        logger.warning(
-            f"--partition-data {settings.partition_data}: {total - size} of {total} samples are left out of an epoch, "
-            "since all pipelines have whole batches of their own; smaller batches leave out fewer",
-            extra=STDOUT,
-        )
+    _warn_of_unread_samples(settings, size, task.train.size)
     data = make_sampler(settings, size, pipelines=pipelines, pipeline=0, least=least, begun=position)
     if data.left_out:
         logger.warning(data.left_out, extra=STDOUT)
@@ -198,6 +193,15 @@ def plan_run(
         least=least,
         resume=resume,
     )
+
+
+def _warn_of_unread_samples(settings: Settings, size: int, total: int) -> None:
+    if size < total:
+        logger.warning(
+            f"--partition-data {settings.partition_data}: {total - size} of {total} samples are left out of an epoch, "
+            "since all pipelines have whole batches of their own; smaller batches leave out fewer",
+            extra=STDOUT,
+        )
 
 
 def _check_batch_sizes(settings: Settings, task: Task, *, pipelines: int) -> None:

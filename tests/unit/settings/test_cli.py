@@ -84,7 +84,7 @@ def test_the_papers_command_is_understood() -> None:
 
 
 def test_every_field_has_an_option_and_every_option_a_field() -> None:
-    fields = set(Settings.__dataclass_fields__) - {"task"}
+    fields = set(Settings.__dataclass_fields__) - {"task", "batch_sizes"}  # --batch-size fills the latter
     assert {flag.field for flags in GROUPS.values() for flag in flags} == fields
 
 
@@ -250,7 +250,8 @@ def test_help_shows_every_option_and_default() -> None:
     )
     markdown = flags_as_markdown()
     assert all(f"`{option(flag.field)}`" in markdown for flags in GROUPS.values() for flag in flags)
-    assert "| `--batch-size` | 128 / 64 | batch size per pipeline |" in markdown
+    described = "batch size per pipeline; under all-reduce also one for each, as in 64,64,16"
+    assert f"| `--batch-size` | 128 / 64 | {described} |" in markdown
 
 
 @pytest.mark.parametrize("task", ["resnet", "bert"])
