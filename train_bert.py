@@ -49,14 +49,23 @@ def text(settings: Settings, load: Load) -> datasets.Splits:
     return load(kind="tokens", sequence_length=settings.sequence_length, vocab_size=vocab_size)
 
 
+def pretraining(settings: Settings, splits: datasets.Splits) -> Task:
+    """Build BERT's task: masked language modelling and next-sentence prediction."""
+    options = {"seq_length": settings.sequence_length, "tied": not settings.untied}
+    return recipe_task(settings, splits, BertPretraining(), config=settings.bert_config, **options)
+
+
+def reading(settings: Settings, splits: datasets.Splits) -> Task:
+    """Build the task of next-word prediction on contiguous streams of text."""
+    options = {"seq_length": settings.sequence_length, "tied": not settings.untied, **settings.model_options}
+    sizes = {"vocab_size": splits.train.vocab_size, "places": splits.train.places}
+    return replace(recipe_task(settings, splits, NextWord(), **sizes, **options), order=sequential_order)
+
+
 def language_task(settings: Settings, splits: datasets.Splits) -> Task:
-    """Build the task: next-word prediction on streams of text, else BERT's masked words and next sentences."""
-    train, common = splits.train, {"seq_length": settings.sequence_length, "tied": not settings.untied}
-    check_text_model(settings, places=train.places)
-    if not train.places:
-        return recipe_task(settings, splits, BertPretraining(), config=settings.bert_config, **common)
-    options = {"vocab_size": train.vocab_size, "places": train.places, **common, **settings.model_options}
-    return replace(recipe_task(settings, splits, NextWord(), **options), order=sequential_order)
+    """Build the task that suits the data."""
+    check_text_model(settings, places=splits.train.places)
+    return (reading if splits.train.places else pretraining)(settings, splits)
 
 
 def main() -> None:
