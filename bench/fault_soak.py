@@ -126,6 +126,8 @@ def next_case(possible: Sequence[Case], results: Sequence[tuple[Case, Outcome]],
     used = Counter(name for case, _ in results for name in (case.sync, case.launcher))
     rarest = min((kind for kind in KINDS if any(kind in case.kinds() for case in possible)), key=done.__getitem__)
     suitable = [case for case in possible if rarest in case.kinds()]
+    if len(results) % 4 == 1:  # all-reduce jobs take one fault each, and would otherwise never have a turn
+        suitable = [case for case in possible if not case.elastic] or suitable
     case = min(suitable, key=lambda case: (used[case.sync], used[case.launcher], random.random()))
     stages, pipelines = random.choice(SHAPES)
     pipelines = len(NAMES) if case.launcher == "ssh" else pipelines
@@ -135,8 +137,8 @@ def next_case(possible: Sequence[Case], results: Sequence[tuple[Case, Outcome]],
 def make_job(case: Case, folder: Path, net: TwoHosts | None) -> FaultyJob:
     more = ["-s", str(SERVERS)] if case.has_servers else []
     if net is not None:  # the coordinator runs on the host with the servers
-        servers = {NAMES[case.seed % 2]: SERVERS}
-        nodes = [f"{{host: {host}, workers: {case.stages}, servers: {servers.get(host, 0)}}}" for host in NAMES]
+        roles = {NAMES[case.seed % 2]: f", servers: {SERVERS}, chief: true"}
+        nodes = [f"{{host: {host}, workers: {case.stages}{roles.get(host, '')}}}" for host in NAMES]
         (folder / "hosts.yml").write_text(f"nodes: [{', '.join(nodes)}]")
         more = ["-c", "hosts.yml", "-i", str(net.key), "--env", "HETURUN_DIARY", "--env", "TMPDIR"]
     return FaultyJob(
