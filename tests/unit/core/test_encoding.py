@@ -1,4 +1,4 @@
-"""Lines for terminals that know no Unicode, and JSON that any reader takes."""
+"""Output encoding: ASCII fallback for terminals without Unicode, and strictly valid JSON."""
 
 from __future__ import annotations
 
@@ -20,29 +20,29 @@ def terminal(encoding: str) -> io.TextIOWrapper:
     return io.TextIOWrapper(io.BytesIO(), encoding=encoding)
 
 
-def shown(line: str, encoding: str) -> str:
+def written_text(line: str, encoding: str) -> str:
     stream = terminal(encoding)
     write_line(line, stream)
     assert isinstance(stream.buffer, io.BytesIO)
     return stream.buffer.getvalue().decode(encoding)
 
 
-def test_boxes_become_ascii_and_other_letters_their_numbers() -> None:
+def test_to_ascii_replaces_box_characters_and_escapes_other_letters() -> None:
     assert to_ascii("┏━━┓\n┃ é│\n└──┘") == "+--+\n| \\xe9|\n+--+"
 
 
 @pytest.mark.parametrize(
     ("encoding", "expected"), [("utf-8", "┃ é ┃\n"), ("ascii", "| \\xe9 |\n"), ("latin-1", "| \\xe9 |\n")]
 )
-def test_a_line_is_shown_on_every_terminal(encoding: str, expected: str) -> None:
-    assert shown("┃ é ┃", encoding) == expected
+def test_write_line_falls_back_to_ascii_if_the_encoding_requires_it(encoding: str, expected: str) -> None:
+    assert written_text("┃ é ┃", encoding) == expected
 
 
-def test_what_an_encoding_can_carry_is_left_alone() -> None:
-    assert shown("é", "latin-1") == "é\n"
+def test_write_line_keeps_encodable_characters() -> None:
+    assert written_text("é", "latin-1") == "é\n"
 
 
-def test_json_has_null_for_what_is_not_finite_wherever_it_stands() -> None:
+def test_nested_non_finite_floats_become_json_null() -> None:
     values = {"curve": [(1, math.nan), (2, 0.5)], "ranks": [{"mixing": {"distance": math.inf}, "host": "a"}]}
     assert finite(values) == {"curve": [[1, None], [2, 0.5]], "ranks": [{"mixing": {"distance": None}, "host": "a"}]}
 
@@ -54,7 +54,7 @@ def test_json_has_null_for_what_is_not_finite_wherever_it_stands() -> None:
 
 @pytest.mark.integration
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full, the disk that is always full")
-def test_a_full_disk_behind_stdout_ends_the_printing_and_not_the_job() -> None:
+def test_full_disk_on_stdout_warns_once_and_does_not_end_the_job() -> None:
     script = (
         "from pipeline.core.io.stdout import print_line\nfor n in range(3): print_line(str(n))\nraise SystemExit(7)"
     )

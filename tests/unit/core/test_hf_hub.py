@@ -1,4 +1,4 @@
-"""Models by their name on Hugging Face's hub: real ones where it can be reached, and one line where it cannot."""
+"""Loading models by Hugging Face Hub id. Tests of real models are skipped if the Hub is unreachable."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from tests.unit.train.test_pretrained import logits, start
 RESNET, BERT = "timm/resnet18.a1_in1k", "google-bert/bert-base-uncased"
 
 
-def here(name: str, files: Sequence[str]) -> Path:
-    """The folder of a model of the hub, where this machine can have it."""
+def fetch_or_skip(name: str, files: Sequence[str]) -> Path:
+    """Return the local directory of a Hub model, or skip the test if it cannot be fetched."""
     try:
         return fetch(name, files, option="--init")
     except UserError as error:
         pytest.skip(f"no model to be had: {error}")
 
 
-def test_a_path_that_is_there_is_no_name_of_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_existing_path_is_not_a_hub_model_id(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert is_hub_model_id(RESNET) and is_hub_model_id(Path(BERT))
     Path(RESNET).mkdir(parents=True)
@@ -42,11 +42,11 @@ def test_a_path_that_is_there_is_no_name_of_a_model(tmp_path: Path, monkeypatch:
 @pytest.mark.parametrize(
     "given", ["weights.pth", "out/model.safetensors", "/data/bert", "a/b/c", "../bert", "", "bert"]
 )
-def test_what_can_only_be_a_path_is_not_looked_for_on_the_hub(given: str) -> None:
+def test_path_like_strings_are_not_hub_model_ids(given: str) -> None:
     assert not is_hub_model_id(given)
 
 
-def test_without_a_hub_there_is_one_line_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_hub_gives_an_error_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", "http://127.0.0.1:9")
     with pytest.raises(UserError, match=r"^--init some/model: no such path here, .* give its directory$"):
         open_source("some/model")
@@ -54,7 +54,9 @@ def test_without_a_hub_there_is_one_line_with_a_remedy(monkeypatch: pytest.Monke
         read_vocabulary(Path("some/model"))
 
 
-def test_a_model_without_safetensors_is_read_as_well(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_without_safetensors_falls_back_to_pytorch_model_bin(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "config.json").write_text("{}")
     asked = []
 
@@ -70,8 +72,8 @@ def test_a_model_without_safetensors_is_read_as_well(tmp_path: Path, monkeypatch
     assert len(asked) == 2
 
 
-def test_a_trained_resnet_of_the_hub_gives_its_logits_in_two_stages() -> None:
-    folder = here(RESNET, ["config.json", "model*.safetensors*"])
+def test_pretrained_timm_resnet_in_two_stages_matches_torchvision_logits() -> None:
+    folder = fetch_or_skip(RESNET, ["config.json", "model*.safetensors*"])
     source = resnet18()
     weights = open_source(folder)
     source.load_state_dict({name: weights.read(name) for name in weights.shapes})
@@ -84,8 +86,8 @@ def test_a_trained_resnet_of_the_hub_gives_its_logits_in_two_stages() -> None:
         torch.testing.assert_close(logits(stages, images)[0], source.eval()(images), rtol=1e-5, atol=1e-5)
 
 
-def test_googles_vocabulary_has_its_words_where_its_bert_looks_for_them() -> None:
-    here(BERT, ["vocab.txt"])
+def test_bert_vocabulary_from_the_hub_has_the_standard_token_ids() -> None:
+    fetch_or_skip(BERT, ["vocab.txt"])
     vocabulary = read_vocabulary(Path(BERT))
     assert len(vocabulary) == 30522
     assert [vocabulary[token] for token in ("[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "the")] == [
@@ -94,9 +96,9 @@ def test_googles_vocabulary_has_its_words_where_its_bert_looks_for_them() -> Non
 
 
 @thorough  # a download of 440 MB
-def test_googles_bert_knows_what_our_shards_ask_it(tmp_path: Path) -> None:
-    """Masked words, and whether sentences follow each other: a fresh model has losses of 10.4 and 0.69."""
-    here(BERT, ["config.json", "vocab.txt", "model*.safetensors*"])
+def test_pretrained_bert_scores_well_on_prepared_shards(tmp_path: Path) -> None:
+    """Check masked LM and next-sentence prediction; an untrained model has losses of 10.4 and 0.69."""
+    fetch_or_skip(BERT, ["config.json", "vocab.txt", "model*.safetensors*"])
     prepare(
         [shared_data("wiki/wiki.test.raw")],
         tmp_path,
@@ -118,11 +120,13 @@ def test_googles_bert_knows_what_our_shards_ask_it(tmp_path: Path) -> None:
 
 
 @thorough  # a download of 100 MB
-def test_microsofts_resnet_gives_the_logits_that_transformers_computes() -> None:
+def test_pretrained_microsoft_resnet_matches_transformers_logits() -> None:
     from transformers import ResNetForImageClassification
 
     name = "microsoft/resnet-50"
-    source = ResNetForImageClassification.from_pretrained(here(name, ["config.json", "model*.safetensors*"])).eval()
+    source = ResNetForImageClassification.from_pretrained(
+        fetch_or_skip(name, ["config.json", "model*.safetensors*"])
+    ).eval()
     stages, _ = start(make_model("resnet50", num_classes=1000, stem="imagenet"), (9, 9), Path(name))
     images = torch.randn(2, 3, 224, 224, generator=torch.Generator().manual_seed(1))
     with torch.no_grad():

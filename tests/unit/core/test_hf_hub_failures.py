@@ -96,19 +96,19 @@ def test_a_revision_can_be_pinned(hub: Hub) -> None:
         open_source("some/model@v9")
 
 
-def test_a_variant_of_the_safetensors_does_not_hide_the_state_dict(hub: Hub) -> None:
+def test_fp16_safetensors_variant_does_not_hide_pytorch_model_bin(hub: Hub) -> None:
     torch.save({"weight": torch.full((3,), 5.0)}, file := io.BytesIO())
     hub.revisions["main"] = {"model.fp16.safetensors": weights(1.0), "pytorch_model.bin": file.getvalue()}
     assert first_weight("some/model") == 5.0
 
 
-def test_a_download_that_breaks_off_is_one_line(hub: Hub) -> None:
+def test_interrupted_download_gives_an_error_with_a_remedy(hub: Hub) -> None:
     hub.breaks_off = True
     with pytest.raises(UserError, match=r"^--init some/model: .* did not send it .* give its directory$"):
         open_source("some/model")
 
 
-def test_behind_a_refusing_proxy_the_cache_serves(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_model_loads_behind_a_refusing_proxy(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     assert first_weight("some/model") == 1.0
     monkeypatch.setenv("https_proxy", hub.client_options["endpoint"])
     monkeypatch.setenv("no_proxy", "")
@@ -119,7 +119,7 @@ def test_behind_a_refusing_proxy_the_cache_serves(hub: Hub, monkeypatch: pytest.
         open_source("some/model@v1")
 
 
-def test_a_name_without_an_owner_is_explained() -> None:
+def test_model_id_without_an_owner_is_rejected_with_an_example() -> None:
     for read in (open_source, read_vocabulary):
         with pytest.raises(UserError, match=r"needs its owner, as in google-bert/bert-base-uncased$"):
             read(Path("bert-base-uncased"))

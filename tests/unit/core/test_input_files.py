@@ -1,4 +1,4 @@
-"""Cluster files, --hetero files, hostfiles and edge lists as people write them."""
+"""Parsing of hand-written input files: cluster files, --hetero files, traces, hostfiles and edge lists."""
 
 import pytest
 
@@ -15,7 +15,7 @@ NODES = "nodes: [{host: localhost, workers: 1, chief: true}]\n"
 
 @pytest.fixture(params=["plain", "windows"])
 def save(request, tmp_path):
-    """Writes a file as Linux does, or as Windows PowerShell does."""
+    """Return a function that writes a file as UTF-8 with LF, or as UTF-16 with CRLF like Windows PowerShell."""
 
     def saved(name, text):
         windows = text.replace("\n", "\r\n").encode("utf-16")
@@ -25,7 +25,7 @@ def save(request, tmp_path):
     return saved
 
 
-def test_variables_arrive_as_typed(save):
+def test_env_values_are_kept_as_literal_strings(save):
     typed = {"PY": "3.10", "UMASK": "0022", "WALL": "12:30:00", "MASK": "0xff", "NO": "1_000", "LR": "1e-3"}
     typed |= {"DAY": "2024-01-02", "SIGN": "+1", "INF": ".inf"}
     text = NODES + "env:\n" + "".join(f"  {name}: {value}\n" for name, value in typed.items())
@@ -66,7 +66,7 @@ def test_a_cluster_file_that_would_be_misread_is_refused(save, text, expected):
         ("100MB/s", 1e8), ("100MBps", 1e8), ("2kB", 2e3), ("1GiB/s", 2**30), ("1e9", 1e9), ("1E9B", 1e9),
     ],
 )  # fmt: skip
-def test_rates_tell_bits_from_bytes(text, expected, capsys):
+def test_bandwidth_units_distinguish_bits_from_bytes(text, expected, capsys):
     assert bytes_per_second(text) == expected
     assert capsys.readouterr().err == ""
 
@@ -80,7 +80,7 @@ def test_rates_tell_bits_from_bytes(text, expected, capsys):
         ("103b", 103, "103bit"),
     ],
 )
-def test_a_lower_case_unit_means_bytes_as_in_the_releases_and_warns_once(text, expected, bits, capsys):
+def test_lower_case_unit_means_bytes_and_warns_once(text, expected, bits, capsys):
     assert bytes_per_second(text) == expected
     assert [link.bandwidth for link in read_profile(f"link:bandwidth={text}").links] == [expected]
     (warning,) = capsys.readouterr().err.splitlines()
@@ -122,7 +122,7 @@ def test_numbers_in_hetero_files_and_options_keep_their_values(save):
         ",time_s,speed\n0,0,1\n1,20,0.4\n",
     ],
 )
-def test_a_trace_is_read_as_spreadsheets_write_it(save, text):
+def test_trace_accepts_spreadsheet_csv_dialects(save, text):
     (trace,) = read_profile(f"trace:{save('t.csv', text)}").slowdowns
     assert (trace.times, trace.speeds) == ((0, 20), (1, 0.4))
 
@@ -150,18 +150,18 @@ def test_an_ambiguous_trace_is_refused(save, text, expected):
     ["\ufeffa slots=2\r\n", "a slots=2 max_slots=8", "a\tmax-slots = 2  # small", "a Slots=2\nb slots=0", "a cpu=2",
      "a\ra\r", "a 2 all.q@a UNDEFINED"],
 )  # fmt: skip
-def test_both_launchers_read_the_same_slots(text):
+def test_mxnet_and_mpi_hostfile_parsers_agree_on_slots(text):
     assert read_hosts(text) == [HostLine("a")] * 2
     assert [host for host, slots in read_hostfile(text, cores=7) for _ in range(slots)] == ["a", "a"]
 
 
-def test_a_bare_host_has_its_cores_for_mpirun_and_one_turn_for_mxnet():
+def test_host_without_slots_gets_all_cores_for_mpirun_and_one_slot_for_mxnet():
     assert read_hostfile("a\nb:3", cores=8) == [("a", 8), ("b", 3)]
     assert read_hosts("a\nb:3") == [HostLine("a"), HostLine("b", 3)]
 
 
 @pytest.mark.parametrize("line", ["a,b", "a slots=1 slots=2", "a slot=2", "a slots=-1", "a slots=2.5"])
-def test_a_line_that_is_no_host_is_named(line):
+def test_invalid_host_entry_is_reported_with_its_line_number(line):
     with pytest.raises(UserError, match=r"line 2: .* is not a host entry"):
         read_hostfile(f"w0\n{line}")
 
@@ -177,11 +177,11 @@ def test_a_line_that_is_no_host_is_named(line):
         '"0","1"\n2 <-> 1',
     ],
 )
-def test_edges_are_read_as_tools_write_them(save, text):
+def test_edge_list_accepts_common_formats(save, text):
     assert read_edges(str(save("e.txt", text))) == ({1}, {0, 2}, {1})
 
 
-def test_arrows_go_one_way_and_weights_are_refused(save):
+def test_arrows_are_directed_edges_and_edge_weights_are_rejected(save):
     assert read_edges(str(save("e.txt", "0 -> 1\n1>2\n2 > 0"))) == ({2}, {0}, {1})
     for line in ("0 1 {'weight': 3}", "0,1,0.5", "0 -1"):
         with pytest.raises(UserError, match=r"line 1: .* expected two pipelines"):

@@ -1,4 +1,4 @@
-"""What is past a limit is refused in one short line, before anything large is built."""
+"""Input that exceeds a limit is rejected with a short one-line error, before anything large is allocated."""
 
 from pathlib import Path
 
@@ -55,12 +55,12 @@ FILES = {
 
 
 @pytest.mark.parametrize("case", FILES)
-def test_a_file_past_a_limit_is_one_short_line(tmp_path, case):
+def test_file_over_a_limit_gives_a_short_one_line_error(tmp_path, case):
     name, text, expected = FILES[case]
     (tmp_path / name).write_text(text)
-    with pytest.raises(UserError, match=expected) as told:
+    with pytest.raises(UserError, match=expected) as caught:
         READERS[name](tmp_path / name)
-    assert "\n" not in str(told.value) and len(str(told.value).replace(str(tmp_path), "")) < 400
+    assert "\n" not in str(caught.value) and len(str(caught.value).replace(str(tmp_path), "")) < 400
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_a_file_past_a_limit_is_one_short_line(tmp_path, case):
         "tune-consensus -n 1000000",
     ],
 )
-def test_a_command_past_a_limit_is_one_short_line(capsys, words):
+def test_command_over_a_limit_gives_a_short_one_line_error(capsys, words):
     assert main(words.replace("HUGE", HUGE).split()) == 2
     line = capsys.readouterr().err
     assert "past the limit of" in line and line.count("\n") == 1 and len(line) < 200
@@ -90,7 +90,7 @@ def test_a_command_past_a_limit_is_one_short_line(capsys, words):
      "--pipeline gpipe --batch-size 1000000 --microbatches 1000000", "--pipeline interleaved --stages-per-worker 99999",
      "--model resnet600000002", "--emulate 1,1,1e12", "--seed LONG", "--timeout 1e300", "--epochs LONG"],
 )  # fmt: skip
-def test_a_training_option_past_its_limit_is_one_short_line(capsys, words):
+def test_training_option_over_its_limit_gives_a_short_one_line_error(capsys, words):
     with pytest.raises(SystemExit, match="2"):
         parse_resnet(words.replace("LONG", "9" * 400).split())
     line = capsys.readouterr().err
@@ -103,7 +103,7 @@ def test_horovodrun_takes_only_the_slots_that_it_needs():
         hosts_of(None, 4_000_000_000)
 
 
-def test_a_huge_value_is_not_repeated_in_full(capsys):
+def test_huge_value_is_abbreviated_in_error_messages(capsys):
     assert str(UserError(f"--data {'x' * 10**6}: no such folder")) == f"--data {'x' * 38}...{'x' * 18}: no such folder"
     assert len(str(UserError("x " * 10**6))) == 1200
     with pytest.raises(SystemExit):

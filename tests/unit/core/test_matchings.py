@@ -1,4 +1,4 @@
-"""Matchings, the two sides of AD-PSGD's graph, and components."""
+"""Random matchings, AD-PSGD's bipartition, connected components and the stateless RNG."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ replicas = st.sets(st.integers(0, 50), max_size=12)
 
 
 @given(replicas, st.integers(), st.integers(0, 100))
-def test_a_matching_is_perfect_and_known_to_all_without_messages(members: set[int], seed: int, step: int) -> None:
+def test_matching_is_perfect_and_independent_of_member_order(members: set[int], seed: int, step: int) -> None:
     partners = matching(members, seed, step)
     assert partners.keys() == members
     assert all(other is None or (partners[other] == one and other != one) for one, other in partners.items())
@@ -22,13 +22,13 @@ def test_a_matching_is_perfect_and_known_to_all_without_messages(members: set[in
     assert partners == matching(sorted(members, reverse=True), seed, step)
 
 
-def test_every_pair_is_matched_as_often() -> None:
+def test_all_pairs_are_matched_equally_often() -> None:
     pairs = Counter((one, other) for step in range(3000) for one, other in matching(range(6), 7, step).items())
     assert len(pairs) == 30 and min(pairs.values()) > 500 and max(pairs.values()) < 700  # 600 each on average
 
 
 @given(replicas)
-def test_a_bipartite_graph_has_all_replicas_on_one_of_two_even_sides(members: set[int]) -> None:
+def test_sides_split_the_replicas_into_two_balanced_halves(members: set[int]) -> None:
     active, passive = sides(members)
     assert sorted((*active, *passive)) == sorted(members)
     assert len(active) - len(passive) == len(members) % 2
@@ -37,7 +37,7 @@ def test_a_bipartite_graph_has_all_replicas_on_one_of_two_even_sides(members: se
 @given(
     st.lists(st.tuples(st.sampled_from(["meet", "add", "remove"]), st.sets(st.integers(0, 9), min_size=1)), max_size=40)
 )
-def test_components_are_those_of_the_graph_of_meetings(events: list[tuple[str, set[int]]]) -> None:
+def test_components_match_a_naive_set_implementation(events: list[tuple[str, set[int]]]) -> None:
     components, parts = Components(range(5)), [{member} for member in range(5)]
     for name, some in events:
         present = set().union(*parts)
@@ -57,7 +57,7 @@ def test_components_are_those_of_the_graph_of_meetings(events: list[tuple[str, s
         assert all(len(root) == 1 for root in roots) and len(set().union(*roots)) == len(parts)
 
 
-def test_who_met_through_one_that_left_stays_connected() -> None:
+def test_removing_a_member_keeps_its_component_connected() -> None:
     components = Components(range(3))
     components.connect([0, 1])
     components.connect([1, 2])
@@ -65,12 +65,12 @@ def test_who_met_through_one_that_left_stays_connected() -> None:
     assert components.count == 1 and components.find(0) == components.find(2)
 
 
-def test_draws_depend_on_every_number_and_on_nothing_else() -> None:
+def test_draw_is_deterministic_and_depends_on_every_argument() -> None:
     draws = {draw(*numbers) for numbers in ((), (0,), (1,), (0, 0), (0, 1), (1, 0), (-1,), (2**63,))}
     assert len(draws) == 8 and all(0 <= number < 2**63 for number in draws)
     assert draw(3, 4) == draw(3, 4)
 
 
-def test_shuffled_items_stand_anywhere_as_often() -> None:
+def test_shuffled_puts_each_item_at_each_position_equally_often() -> None:
     places = Counter((item, place) for seed in range(4000) for place, item in enumerate(shuffled("abcd", seed)))
     assert len(places) == 16 and min(places.values()) > 880 and max(places.values()) < 1120

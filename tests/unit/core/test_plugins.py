@@ -1,4 +1,4 @@
-"""FILE.py:NAME stands where a name may stand: what a user would write is trained, and every mistake is one line."""
+"""Plugins given as FILE.py:NAME: custom models, datasets, schedules and synchronisers, and their error messages."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def write(text: str, name: str = "mine.py") -> None:
 
 
 @pytest.mark.integration
-def test_the_examples_are_trained_as_a_user_would(folder: Path) -> None:
+def test_example_plugins_train_end_to_end(folder: Path) -> None:
     own = {"--model": "net", "--dataset": "spirals", "--pipeline": "deep", "--sync": "HalfWay"}
     named = [word for option, name in own.items() for word in (option, f"examples/own.py:{name}")]
     options = ["--placement", "2x2", "--batch-size", "32", "--epochs", "3", "--learning-rate", "0.05"]
@@ -55,7 +55,7 @@ def test_the_examples_are_trained_as_a_user_would(folder: Path) -> None:
 
 
 @pytest.mark.integration
-def test_a_mistake_in_a_file_ends_a_job_with_one_line_and_status_2(folder: Path) -> None:
+def test_plugin_syntax_error_ends_the_job_with_one_line_and_status_2(folder: Path) -> None:
     write("def net(num_classes):\n    return [nn.Linear(2, 2)\n")
     command = [sys.executable, str(ROOT / "train_resnet.py"), "--dataset", "digits", "--placement", "1x1"]
     done = heturun("-w", "1", "--launcher", "local", *command, "--model", "mine.py:net", cwd=folder)
@@ -63,7 +63,7 @@ def test_a_mistake_in_a_file_ends_a_job_with_one_line_and_status_2(folder: Path)
     assert re.fullmatch(r"mine.py, line 7: SyntaxError: .*", done.stderr.splitlines()[-1])
 
 
-def test_a_class_that_is_only_in_the_validation_set_counts(folder: Path) -> None:
+def test_num_classes_includes_classes_only_in_the_validation_set(folder: Path) -> None:
     write(
         "def pairs(labels):\n    return TensorDataset(torch.zeros(len(labels), 2), torch.tensor(labels))\n"
         "def rare():\n    return pairs([0, 1, 2]), pairs([3, 0])\n"
@@ -93,7 +93,7 @@ MAKERS: dict[str, Callable[[str], Any]] = {
 
 
 @pytest.mark.parametrize("option", MAKERS)
-def test_a_wrong_file_or_name_is_one_line_wherever_it_is_given(folder: Path, option: str) -> None:
+def test_bad_plugin_file_or_name_gives_a_one_line_error_for_every_option(folder: Path, option: str) -> None:
     make = MAKERS[option]
     write("def one(): ...\nclass Two: ...\nthree = 3\n")
     for given, expected in (
@@ -123,7 +123,7 @@ def test_a_wrong_file_or_name_is_one_line_wherever_it_is_given(folder: Path, opt
         ("--sync", "def f(settings): return settings.seed", "gives 0, which cannot mix"),
     ],
 )
-def test_a_function_of_another_kind_is_told_what_is_expected(
+def test_plugin_with_wrong_arguments_or_return_type_is_rejected(
     folder: Path, option: str, text: str, expected: str
 ) -> None:
     write(text)
@@ -138,13 +138,13 @@ def test_a_function_of_another_kind_is_told_what_is_expected(
         ("[nn.ReLU, partial(nn.LazyLinear, 2)]", "block 1 learns its si"),
     ],
 )
-def test_a_block_that_is_none_is_told_when_it_is_built(folder: Path, text: str, expected: str) -> None:
+def test_non_module_or_lazy_block_is_rejected_when_built(folder: Path, text: str, expected: str) -> None:
     write(f"def net(): return {text}")
     with pytest.raises(UserError, match=f"--model mine.py:net: {expected}"):
         blocks_and_sizes(model("mine.py:net"))
 
 
-def test_a_file_is_looked_for_beside_the_script_too_and_may_import_its_neighbours(
+def test_plugin_is_found_next_to_the_script_and_can_import_sibling_modules(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (folder / "sub").mkdir()
@@ -159,9 +159,7 @@ SEQUENTIAL = "nn.Sequential(nn.Linear(6, 4), nn.Tanh(), nn.Linear(4, num_classes
 
 
 @pytest.mark.parametrize("parts", [FUNCTIONS, SEQUENTIAL])
-def test_weights_of_ones_own_model_do_not_depend_on_the_cut_and_have_the_names_of_a_sequential(
-    folder: Path, parts: str
-) -> None:
+def test_custom_model_weights_are_partition_independent_and_load_into_sequential(folder: Path, parts: str) -> None:
     write(f"def net(num_classes): return {parts}")
     before = torch.get_rng_state()
     net = make_model("mine.py:net", num_classes=3, example=(torch.zeros(6),))
@@ -183,12 +181,12 @@ def test_a_stage_builds_only_its_own_blocks_of_a_list_of_functions(folder: Path)
     assert len(build_blocks(model("mine.py:net"), 0, 1, 0)) == 1
 
 
-def test_a_model_of_ones_own_for_bert_has_the_vocabulary_of_bert_base_unless_told() -> None:
+def test_custom_bert_model_defaults_to_the_bert_base_vocabulary_size() -> None:
     assert shape_of("mine.py:net", None).vocab_size == 30522
     assert shape_of("mine.py:net", '{"vocab_size": 9}').vocab_size == 9
 
 
-def test_pairs_are_a_data_set_whose_classes_are_counted(folder: Path) -> None:
+def test_custom_dataset_of_pairs_loads_and_infers_num_classes(folder: Path) -> None:
     write(
         "def two(seed): return TensorDataset(torch.full((3, 2), seed), torch.tensor([0, 4, 1])), [(torch.ones(2), 1)]"
     )
@@ -200,7 +198,7 @@ def test_pairs_are_a_data_set_whose_classes_are_counted(folder: Path) -> None:
     assert datasets.load("mine.py:two", seed=5, validation=False).val is None
 
 
-def test_a_data_set_with_classes_is_not_read_through(folder: Path) -> None:
+def test_num_classes_comes_from_the_classes_attribute_if_present(folder: Path) -> None:
     write("class Two(TensorDataset): classes = ['ape', 'bee']\ndef one(): return Two(torch.ones(9, 1), torch.ones(9))")
     assert datasets.load("mine.py:one").train.num_classes == 2
 
@@ -213,12 +211,10 @@ def test_a_data_set_with_classes_is_not_read_through(folder: Path) -> None:
         ("class Ring:\n    elastic: bool = False", False),
         ("def Ring(settings): ...\nRing.elastic = False", False),
         ("class Other:\n    elastic = False\nclass Ring: ...", True),
-        ("class Ring(", True),  # the job will say so
+        ("class Ring(", True),  # the job reports the syntax error later
     ],
 )
-def test_whether_a_synchroniser_survives_losses_is_read_without_running_its_file(
-    folder: Path, text: str, elastic: bool
-) -> None:
+def test_is_elastic_inspects_a_plugin_without_executing_it(folder: Path, text: str, elastic: bool) -> None:
     Path("mine.py").write_text(f"{text}\nraise SystemExit('it was run')" if text[-1] != "(" else text)
     assert is_elastic("mine.py:Ring") == elastic
     assert is_elastic("none.py:Ring")

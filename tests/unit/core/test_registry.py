@@ -1,4 +1,4 @@
-"""Names stand in one place: settings, --help and the pages know what is in the tables, also what was just added."""
+"""Registries: one new entry is enough for a name to appear in the settings, --help and the generated docs."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def toy_synchroniser(settings: Settings) -> PartialReduce:
 
 
 class Halved(Uncompressed):
-    """A toy: it forgets a half of everything."""
+    """Toy compressor that halves its input."""
 
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
         return (x / 2,), memory
@@ -50,7 +50,7 @@ def toy_data(options: datasets.Options) -> datasets.Splits:
     return datasets.load("synthetic", samples=options.samples or 24, image_size=8)
 
 
-def test_a_model_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_registry_entry_adds_a_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(MODELS, "toy", Model(home=f"{__name__}:toy_model", help="a toy", task="resnet"))
     assert parse_resnet(["--model", "toy"]).model == "toy"
     assert ", toy or FILE.py:NAME" in " ".join(make_parser("resnet").format_help().split())
@@ -58,7 +58,7 @@ def test_a_model_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     assert isinstance(make_model("toy", num_classes=4).blocks[-1].build(), nn.Module)
 
 
-def test_a_synchroniser_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_registry_entry_adds_a_synchroniser(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SYNCHRONISERS, "toy", SynchroniserEntry(home=f"{__name__}:toy_synchroniser", help="a toy"))
     settings = parse_resnet(["--sync", "toy", "--min-replicas", "2"])
     assert settings.elastic and isinstance(make_synchroniser(settings), PartialReduce)
@@ -69,7 +69,7 @@ def test_a_synchroniser_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
         Settings(min_replicas=2)
 
 
-def test_a_compressor_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_registry_entry_adds_a_compressor(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(COMPRESSORS, "toy", CompressorEntry(home=f"{__name__}:Halved", help="a toy"))
     settings = parse_resnet(["--sync", "ef-sgd", "--compressor", "toy"])
     offered = "".join(make_parser("resnet").format_help().split())
@@ -77,34 +77,34 @@ def test_a_compressor_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "| `toy` | a toy |" in compressors_as_markdown()
     syncs, x = [make_synchroniser(settings) for _ in range(2)], torch.tensor([8.0, -8.0])
     replicas = Replicas([x, x])
-    for step in range(1, 11):  # along x itself, which is the gradient of x^2 / 2
+    for step in range(1, 11):  # x is the gradient of x^2 / 2
         gradient, other = replicas.combine(syncs, [x, x], step)
         assert torch.equal(gradient, other)
         x = x - 0.5 * gradient
     assert x.abs().max() < 0.5
 
 
-def test_a_schedule_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_registry_entry_adds_a_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SCHEDULES, "toy", SCHEDULES["dp"])
     assert parse_resnet(["--pipeline", "toy"]).pipeline == "toy"
     assert "{gpipe,1f1b,interleaved,pipedream,hetpipe,dp,toy}" in make_parser("resnet").format_help()
 
 
-def test_a_data_set_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_registry_entry_adds_a_dataset(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(datasets.DATASETS["images"], "toy", DatasetEntry(home=f"{__name__}:toy_data", help="a toy"))
     assert datasets.load("toy", samples=7).train.size == 7
     assert "| `toy` | a toy |" in datasets_as_markdown()
 
 
 @pytest.mark.parametrize("options", [{"sync_momentum": "reset"}, {"sync_buffers": True}])
-def test_what_goes_with_averages_of_weights_is_refused_where_gradients_are_averaged(options: dict[str, Any]) -> None:
+def test_model_averaging_options_are_rejected_with_gradient_averaging(options: dict[str, Any]) -> None:
     for sync in ("allreduce", "ef_sgd"):
         with pytest.raises(UserError, match=r" needs --preduce or --adpsgd or --local-sgd or --sync d_psgd"):
             Settings(sync=sync, **options)
 
 
-def test_what_was_just_added_is_trained(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capfd: Any) -> None:
-    """Model, data set and schedule by the usual script; a synchroniser by two replicas."""
+def test_newly_registered_components_train(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capfd: Any) -> None:
+    """Run the model, dataset and schedule through train_resnet.py, and the synchroniser in a simulated job."""
     monkeypatch.setitem(MODELS, "toy", Model(home=f"{__name__}:toy_model", help="a toy", task="resnet"))
     monkeypatch.setitem(SCHEDULES, "toy", replace(SCHEDULES["gpipe"], name="toy"))
     monkeypatch.setitem(datasets.DATASETS["images"], "toy", DatasetEntry(home=f"{__name__}:toy_data", help="a toy"))
@@ -120,7 +120,7 @@ def test_what_was_just_added_is_trained(monkeypatch: pytest.MonkeyPatch, tmp_pat
     assert not run.unfinished() and run.scheduler.sizes[2] > 3
 
 
-def test_an_unknown_name_is_answered_with_the_names_and_the_nearest() -> None:
+def test_unknown_name_lists_the_choices_and_suggests_the_closest() -> None:
     with pytest.raises(
         UserError, match=r"^--model resnet5: choose from .*resnet152, .*, or FILE.py:NAME; did you mean resnet50\?$"
     ):
@@ -134,21 +134,21 @@ def test_an_unknown_name_is_answered_with_the_names_and_the_nearest() -> None:
 
 
 @pytest.mark.parametrize("name", ["allreduce", "preduce", "adpsgd", "local_sgd", "local-sgd"])
-def test_sync_names_what_the_switches_are_short_for(name: str) -> None:
+def test_sync_option_is_equivalent_to_its_shorthand_flag(name: str) -> None:
     known = name.replace("-", "_")
     short = [] if name == "allreduce" else [f"--{known.replace('_', '-')}"]
     assert parse_resnet(["--sync", name]).synchroniser == parse_resnet(short).synchroniser == known
     assert parse_resnet(["--sync", name, *short]).synchroniser == known
 
 
-def test_sync_takes_the_names_that_chocosgd_has() -> None:
+def test_sync_accepts_chocosgd_names() -> None:
     theirs = {name: parse_resnet(["--sync", name]) for name in ("sgd", "ef_sign_sgd", "sign_sgd")}
     assert [settings.synchroniser for settings in theirs.values()] == ["d_psgd", "ef_sgd", "sign_sgd"]
     assert make_synchroniser(theirs["ef_sign_sgd"]).acts_on == {"gradients"}
 
 
 @pytest.mark.parametrize("line", ["--sync allreduce --preduce", "--sync adpsgd --preduce", "--sync preduce --adpsgd"])
-def test_sync_and_a_switch_that_contradicts_it_are_refused(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_sync_with_a_conflicting_shorthand_flag_is_rejected(line: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         parse_resnet(line.split())
     first, second = " ".join(line.split()[:2]), line.split()[2]

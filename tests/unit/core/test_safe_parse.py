@@ -1,4 +1,4 @@
-"""What comes from outside, in files or from processes that know the key, is never a traceback and ends nobody."""
+"""Malformed files and malformed messages from authenticated peers never crash the process that reads them."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ def hetero(path: Path) -> None:
 @pytest.mark.parametrize(
     "text", [DEEP[:3000], DEEP, "{" * 3000, "!!int x", "\0", "- !!timestamp x", "", "[" + "9" * 5000]
 )
-def test_a_file_that_makes_no_sense_is_one_line(
+def test_malformed_file_gives_a_one_line_error(
     tmp_path: Path, name: str, read: Callable[[Path], Any], text: str
 ) -> None:
     (tmp_path / name).write_text(text)
-    with pytest.raises(UserError, match=name) as told:
+    with pytest.raises(UserError, match=name) as caught:
         read(tmp_path / name)
-    assert "\n" not in str(told.value)
+    assert "\n" not in str(caught.value)
 
 
 # --- the coordinator
@@ -72,13 +72,13 @@ def wire(message: dict[str, Any]) -> bytes:
         {"heartbeat_timeout_s": "3"}, {"hosts": [["a"]]}, {"hosts": "ab"}, {"hosts": [[1, 2], [3, 4]]}, {"hosts": 7},
     ],
 )  # fmt: skip
-def test_odd_rules_in_the_first_hello_are_dropped_and_the_next_hello_counts(change: dict[str, Any]) -> None:
-    director = CoordinatorStateMachine(0.0)
+def test_hello_with_invalid_rules_is_rejected_and_the_next_hello_is_accepted(change: dict[str, Any]) -> None:
+    coordinator = CoordinatorStateMachine(0.0)
     with pytest.raises(Malformed, match="rules"):
-        director.handle(b"odd", wire({**HELLO, "rules": {**RULES, **change}}), 0.0)
-    assert not director.met and director.next_wake is None
-    director.handle(b"p0.s0.i0", wire(HELLO), 0.0)
-    assert director.met
+        coordinator.handle(b"odd", wire({**HELLO, "rules": {**RULES, **change}}), 0.0)
+    assert not coordinator.met and coordinator.next_wake is None
+    coordinator.handle(b"p0.s0.i0", wire(HELLO), 0.0)
+    assert coordinator.met
 
 
 ODD = (
@@ -112,41 +112,41 @@ FIELDS: dict[str, Any] = {
 }  # fmt: skip
 
 
-def strange(chance: random.Random) -> dict[str, Any]:
-    """A message with a few fields that are missing, or hold something else."""
-    message = {**FIELDS, "n": chance.randrange(2, 9), "type": chance.choice(KINDS)}
-    for name in chance.sample(sorted(FIELDS), chance.randrange(4)):
-        if chance.random() < 0.3:
+def fuzzed_message(rng: random.Random) -> dict[str, Any]:
+    """Return a random message in which up to three fields are missing or have unexpected values."""
+    message = {**FIELDS, "n": rng.randrange(2, 9), "type": rng.choice(KINDS)}
+    for name in rng.sample(sorted(FIELDS), rng.randrange(4)):
+        if rng.random() < 0.3:
             message.pop(name)
         else:
-            message[name] = chance.choice(ODD)
+            message[name] = rng.choice(ODD)
     return message
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_no_message_ends_the_coordinator(seed: int) -> None:
-    chance = random.Random(seed)
+def test_fuzzed_messages_do_not_crash_the_coordinator(seed: int) -> None:
+    rng = random.Random(seed)
     for _ in range(100):
-        director = CoordinatorStateMachine(0.0)
+        coordinator = CoordinatorStateMachine(0.0)
         for place, (stage, pipeline) in enumerate([(0, 0), (1, 0), (0, 1), (1, 1)]):
-            director.handle(b"abcd"[place : place + 1], wire({**HELLO, "stage": stage, "pipeline": pipeline}), 0.0)
-        director.handle(b"a", wire({**FIELDS, "type": "begin", "n": 2, "first": 0, "stop": 9}), 0.0)
+            coordinator.handle(b"abcd"[place : place + 1], wire({**HELLO, "stage": stage, "pipeline": pipeline}), 0.0)
+        coordinator.handle(b"a", wire({**FIELDS, "type": "begin", "n": 2, "first": 0, "stop": 9}), 0.0)
         for at in range(12):
             try:
-                answers = director.handle(chance.choice([b"a", b"b", b"c", b"x"]), wire(strange(chance)), at / 10)
+                replies = coordinator.handle(rng.choice([b"a", b"b", b"c", b"x"]), wire(fuzzed_message(rng)), at / 10)
             except Malformed as error:
                 assert "\n" not in str(error)
             else:
-                assert all(isinstance(json.loads(answer), dict) for _, answer in answers)
-            director.tick(at / 10)
+                assert all(isinstance(json.loads(answer), dict) for _, answer in replies)
+            coordinator.tick(at / 10)
 
 
 @pytest.mark.parametrize("depth", range(700, 1000, 7))
-def test_a_value_that_can_just_be_read_ends_nobody(depth: int) -> None:
-    director = CoordinatorStateMachine(0.0)
+def test_nesting_near_the_recursion_limit_does_not_crash_the_coordinator(depth: int) -> None:
+    coordinator = CoordinatorStateMachine(0.0)
     for pipeline in (0, 1):
         for stage in (0, 1):
-            director.handle(b"%d%d" % (pipeline, stage), wire({**HELLO, "stage": stage, "pipeline": pipeline}), 0.0)
+            coordinator.handle(b"%d%d" % (pipeline, stage), wire({**HELLO, "stage": stage, "pipeline": pipeline}), 0.0)
     value = "[" * depth + "]" * depth
     for number, fields in enumerate(
         (
@@ -158,11 +158,11 @@ def test_a_value_that_can_just_be_read_ends_nobody(depth: int) -> None:
     ):
         text = f'{{{fields},"n":{number + 2},"g":0,"value":{value}}}'.replace('"scope":1', f'"scope":{value}')
         with suppress(Malformed):
-            director.handle(b"01", text.encode(), 0.0)
-    assert director.handle(b"01", wire({"type": "ping", "g": 0}), 0.0)
+            coordinator.handle(b"01", text.encode(), 0.0)
+    assert coordinator.handle(b"01", wire({"type": "ping", "g": 0}), 0.0)
 
 
-# --- its clients
+# --- the coordinator's clients
 
 
 def session() -> Session:
@@ -176,28 +176,28 @@ def session() -> Session:
         {"type": "joined", "pipeline": 1, "g": 1}, {"type": "stop"}, {"n": [7]}, {"n": 99}, {"n": "1", "error": 3},
     ],
 )  # fmt: skip
-def test_a_worker_says_so_and_goes_on_when_it_does_not_understand(message: dict[str, Any]) -> None:
-    working = session()
+def test_client_survives_unknown_messages_and_reports_them_at_most_once(message: dict[str, Any]) -> None:
+    client = session()
     for _ in range(2):
-        working.take(wire(message), 0.0)
-    assert working.failure is None
-    events = working.events()
+        client.take(wire(message), 0.0)
+    assert client.failure is None
+    events = client.events()
     assert len(events) == (0 if "n" in message else 1) and all(isinstance(event, MalformedMessage) for event in events)
 
 
 @pytest.mark.parametrize("text", [b"", b"[]", b"{", b"\xff", b"[" * 100_000])
-def test_what_is_no_message_at_all_does_not_end_a_worker(text: bytes) -> None:
-    working = session()
-    working.take(text, 0.0)
-    assert [type(event) for event in working.events()] == [MalformedMessage] and working.failure is None
+def test_client_survives_bytes_that_are_not_a_json_object(text: bytes) -> None:
+    client = session()
+    client.take(text, 0.0)
+    assert [type(event) for event in client.events()] == [MalformedMessage] and client.failure is None
 
 
 @pytest.mark.parametrize(
     "answer", [{}, {"batch_index": 3}, {"more": 1}, {"error": "unheard of"}, {"error": ["fenced"]}]
 )
-def test_an_answer_that_is_none_is_told_to_who_asked(answer: dict[str, Any]) -> None:
-    working = session()
-    number = working.ask(NextBatch(0, 0))
-    working.take(wire({"n": number, **answer}), 0.0)
-    (settled,) = working.events()
+def test_malformed_reply_fails_its_request_with_coordinator_lost(answer: dict[str, Any]) -> None:
+    client = session()
+    number = client.ask(NextBatch(0, 0))
+    client.take(wire({"n": number, **answer}), 0.0)
+    (settled,) = client.events()
     assert isinstance(settled.error, CoordinatorLost) and "answered batch with" in str(settled.error)

@@ -1,4 +1,4 @@
-"""Spans: how busy a stage was, the ring of the last steps, and a file that Chrome reads."""
+"""Trace spans: busy and bubble fractions, the recorder's ring buffer and Chrome trace export."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ from pipeline.core.trace import (
 )
 
 
-def spans_of(picture: str, *, stage: int = 0, start: float = 0.0) -> list[Span]:
-    """The spans of `F0:2 RA1:3` (two seconds of F0, then three of RA1)."""
+def spans_of(timeline: str, *, stage: int = 0, start: float = 0.0) -> list[Span]:
+    """Build consecutive spans from text such as `F0:2 RA1:3` (two seconds of F0, then three of RA1)."""
     spans = []
-    for word in picture.split():
+    for word in timeline.split():
         action, seconds = word.split(":")
         spans.append(Span(0, stage, action, start, start + float(seconds)))
         start += float(seconds)
     return spans
 
 
-def test_an_action_has_letters_and_a_number() -> None:
+def test_action_name_parses_into_stage_kind_and_number() -> None:
     assert (kind("SA12"), number("SA12"), kind("R"), number("R")) == ("SA", "12", "R", "")
     assert (stage_of("5SA12"), kind("5SA12"), number("5SA12"), stage_of("SA12")) == (5, "SA", "12", None)
 
@@ -49,17 +49,17 @@ def test_gaps_between_spans_are_bubble() -> None:
     assert bubble_fraction([*spans_of("F0:1"), *spans_of("B0:1", start=3.0)]) == pytest.approx(0.5)
 
 
-def test_ranks_share_one_window() -> None:
+def test_busy_fraction_uses_one_time_window_for_all_ranks() -> None:
     spans = spans_of("F0:1 F1:1 B0:1 B1:1") + spans_of("F0:1 B0:1", stage=1, start=1.0)
     assert busy_fraction(spans) == pytest.approx((1.0 + 0.5) / 2)
 
 
-def test_no_spans_and_no_time_divide_nothing() -> None:
+def test_fractions_are_zero_without_spans_or_elapsed_time() -> None:
     assert (busy_fraction([]), bubble_fraction([])) == (0.0, 0.0)
     assert busy_fraction(spans_of("F0:0")) == 0.0
 
 
-def test_a_ring_of_two_steps_forgets_the_third_last() -> None:
+def test_recorder_keeps_only_the_last_steps() -> None:
     recorder = Recorder(pipeline=1, stage=2, steps=2)
     recorder.record("F9", 8.0, 9.0)
     assert [span.action for span in recorder.spans()] == ["F9"]
@@ -87,7 +87,7 @@ def test_recording_a_span_costs_less_than_a_microsecond() -> None:
     assert min(cost_s() for _ in range(5)) < 1e-6
 
 
-def test_chrome_reads_the_trace(tmp_path: Path) -> None:
+def test_chrome_trace_has_one_event_per_span_and_names_the_stages(tmp_path: Path) -> None:
     spans = spans_of("F0:0.5 SA0:0.25", start=100.0) + spans_of("RA0:0.5 F0:1", stage=1, start=100.25)
     write_chrome_trace(tmp_path / "trace.json", spans)
     trace = json.loads((tmp_path / "trace.json").read_text())
@@ -103,7 +103,7 @@ def test_chrome_reads_the_trace(tmp_path: Path) -> None:
     assert names == {"pipeline 0", "stage 0", "stage 1"}
 
 
-def test_spans_travel_as_json_and_move_between_clocks() -> None:
+def test_spans_round_trip_through_json_and_shift_in_time() -> None:
     spans = spans_of("F0:1 B0:2")
     assert spans_from_values(json.loads(json.dumps(spans_to_values(spans)))) == spans
     assert [(span.start, span.end) for span in shift(spans, 10)] == [(10, 11), (11, 13)]

@@ -1,4 +1,4 @@
-"""Text files are read alike, however an editor saved them."""
+"""Reading text files in any common encoding and with any line ending."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def test_encodings_and_line_ends_give_the_same_text(tmp_path, read, encoding, en
 
 
 @both_readers
-def test_files_joined_with_their_marks_have_none(tmp_path, read):
+def test_byte_order_marks_of_concatenated_files_are_stripped(tmp_path, read):
     (tmp_path / "f").write_bytes("a\n".encode("utf-8-sig") + "b\n".encode("utf-8-sig"))
     assert read(tmp_path / "f") == "a\nb\n"
 
@@ -45,7 +45,7 @@ def test_a_missing_file_and_a_folder_are_refused_with_the_remedy(tmp_path, read)
         read(tmp_path)
 
 
-def test_only_configuration_has_a_size_limit(tmp_path):
+def test_read_text_has_a_size_limit_but_open_text_does_not(tmp_path):
     with pytest.raises(UserError, match="larger than the limit of 16 MB"):
         read_text("/dev/zero")
     (tmp_path / "f").write_text("x" * 17_000_000)

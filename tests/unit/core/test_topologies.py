@@ -1,4 +1,4 @@
-"""Topologies: whatever the number of replicas, mixing keeps their mean, and whoever is lost leaves no gap."""
+"""Gossip topologies: mixing matrices preserve the mean and stay connected at any size, also after replicas fail."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from pipeline.core.topologies.registry import TOPOLOGIES
 from pipeline.core.topologies.topology import read_topology
 from pipeline.errors import UserError
 
-MOST = 64
-ONE_WAY = ("exponential", "one-peer-exponential")
+MAX_REPLICAS = 64
+DIRECTED = ("exponential", "one-peer-exponential")
 Dense = NDArray[np.float64]
 
 
@@ -31,14 +31,14 @@ def dense(matrix: Matrix) -> Dense:
     return whole
 
 
-def all_of(name: str, pipelines: int) -> list[Dense]:
+def mixing_matrices(name: str, pipelines: int) -> list[Dense]:
     return [dense(matrix) for matrix in read_topology(name).of(pipelines)]
 
 
 def sizes(name: str) -> list[int]:
-    """Of how many replicas, up to 64, there is one."""
+    """Return the replica counts, up to 64, for which the topology is defined."""
     found = []
-    for pipelines in range(2, MOST + 1):
+    for pipelines in range(2, MAX_REPLICAS + 1):
         try:
             read_topology(name).of(pipelines)
         except UserError:
@@ -51,34 +51,34 @@ def spectral_gap(whole: Dense) -> float:
     return float(1 - np.sort(np.abs(np.linalg.eigvals(whole)))[-2])
 
 
-PRIMES = [n for n in range(2, MOST + 1) if all(n % d for d in range(2, isqrt(n) + 1))]
-OF_SOME: dict[str, list[int]] = {
-    "torus": [n for n in range(2, MOST + 1) if n not in PRIMES],
+PRIMES = [n for n in range(2, MAX_REPLICAS + 1) if all(n % d for d in range(2, isqrt(n) + 1))]
+RESTRICTED_SIZES: dict[str, list[int]] = {
+    "torus": [n for n in range(2, MAX_REPLICAS + 1) if n not in PRIMES],
     "hypercube": [2, 4, 8, 16, 32, 64],
     "expander": PRIMES,
     "margulis-expander": [4, 9, 16, 25, 36, 49, 64],
     "social": [32],
-    "random-regular:3": [n for n in range(2, MOST + 1) if n <= 4 or n % 2 == 0],
+    "random-regular:3": [n for n in range(2, MAX_REPLICAS + 1) if n <= 4 or n % 2 == 0],
 }
 
 
 @pytest.mark.parametrize("name", [*TOPOLOGIES, "base-k:3", "base-k:5", "random-regular:3"])
-def test_every_matrix_keeps_the_mean_and_lets_news_reach_everybody(name: str) -> None:
-    there = sizes(name)
-    assert there == OF_SOME.get(name, list(range(2, MOST + 1)))
-    for pipelines in there:
-        matrices = all_of(name, pipelines)
+def test_mixing_matrices_are_doubly_stochastic_and_connected(name: str) -> None:
+    supported = sizes(name)
+    assert supported == RESTRICTED_SIZES.get(name, list(range(2, MAX_REPLICAS + 1)))
+    for pipelines in supported:
+        matrices = mixing_matrices(name, pipelines)
         for whole in matrices:
             assert (whole >= 0).all()
             np.testing.assert_allclose(whole.sum(0), 1)
             np.testing.assert_allclose(whole.sum(1), 1)
-            assert name in ONE_WAY or np.allclose(whole, whole.T)
-        heard = reduce(np.add, matrices) > 0
-        assert (np.linalg.matrix_power(heard.astype(float), pipelines) > 0).all()
+            assert name in DIRECTED or np.allclose(whole, whole.T)
+        adjacency = reduce(np.add, matrices) > 0
+        assert (np.linalg.matrix_power(adjacency.astype(float), pipelines) > 0).all()
 
 
-def test_spectral_gaps_are_those_of_the_papers() -> None:
-    """CHOCO-SGD's rings, tori, its expander and its social network (its code's 2 x 2 torus loses weight)."""
+def test_spectral_gaps_match_the_papers() -> None:
+    """Compare with CHOCO-SGD's ring, torus, expander and social network (its code's 2 x 2 torus loses weight)."""
     expected = {
         "ring": {4: 0.667, 8: 0.195, 16: 0.0507, 36: 0.0101, 64: 0.0032},
         "torus": {9: 0.6, 12: 0.4, 16: 0.4, 32: 0.117, 36: 0.2, 64: 0.117},
@@ -88,47 +88,47 @@ def test_spectral_gaps_are_those_of_the_papers() -> None:
     }
     for name, gaps in expected.items():
         for pipelines, gap in gaps.items():
-            (whole,) = all_of(name, pipelines)
+            (whole,) = mixing_matrices(name, pipelines)
             assert spectral_gap(whole) == pytest.approx(gap, abs=0.005 if name.startswith("marg") else 0.0006)
 
 
-def test_an_expander_has_three_equal_neighbours_unless_two_of_them_are_one() -> None:
+def test_expander_has_uniform_weights_of_one_third() -> None:
     for pipelines in (7, 13, 17, 23, 37, 43, 47):
-        (whole,) = all_of("expander", pipelines)
+        (whole,) = mixing_matrices("expander", pipelines)
         assert np.allclose(whole[whole > 0], 1 / 3)
 
 
 @pytest.mark.parametrize("base", [2, 3, 4, 5])
-def test_base_k_brings_any_number_to_its_mean_with_few_peers(base: int) -> None:
-    for pipelines in range(1, MOST + 1):
-        matrices = all_of(f"base-k:{base}", pipelines)
+def test_base_k_reaches_exact_consensus_with_fewer_than_k_peers(base: int) -> None:
+    for pipelines in range(1, MAX_REPLICAS + 1):
+        matrices = mixing_matrices(f"base-k:{base}", pipelines)
         np.testing.assert_allclose(reduce(np.matmul, reversed(matrices)), 1 / pipelines, atol=1e-12)
         assert all(((whole > 0).sum(1) <= base).all() for whole in matrices), "itself and fewer than `base` others"
-    assert [len(all_of("base-k:2", n)) for n in (2, 4, 5, 6, 7, 8)] == [1, 2, 5, 4, 5, 3]
+    assert [len(mixing_matrices("base-k:2", n)) for n in (2, 4, 5, 6, 7, 8)] == [1, 2, 5, 4, 5, 3]
 
 
-def test_one_peer_exponential_graphs_end_in_the_mean_of_a_power_of_two() -> None:
+def test_one_peer_exponential_reaches_exact_consensus_for_powers_of_two() -> None:
     for power in range(1, 7):
-        matrices = all_of("one-peer-exponential", 1 << power)
+        matrices = mixing_matrices("one-peer-exponential", 1 << power)
         assert len(matrices) == power
         np.testing.assert_allclose(reduce(np.matmul, matrices), 1 / (1 << power))
         assert all(((whole > 0).sum(1) == 2).all() for whole in matrices)
 
 
-def test_two_trees_share_the_work() -> None:
-    for pipelines in range(2, MOST + 1):
+def test_every_node_is_a_leaf_in_one_of_the_two_binary_trees() -> None:
+    for pipelines in range(2, MAX_REPLICAS + 1):
         matrices = read_topology("binary-trees").of(pipelines)
         assert len(matrices) == 2 and "tree" in traits(matrices)
         degrees = np.array([[len(set(row) - {node}) for node, row in enumerate(matrix)] for matrix in matrices])
         assert degrees.max() <= 3 and (degrees.min(0) == 1).all(), "a leaf in one of them"
 
 
-def test_what_an_algorithm_may_count_on() -> None:
+def test_traits_classify_the_built_in_topologies() -> None:
     found = {
         name: traits(read_topology(name).of(32 if name == "social" else 4)) for name in TOPOLOGIES if name != "expander"
     }
     assert all("balanced" in traits_ for traits_ in found.values())
-    assert {name for name, has in found.items() if "symmetric" not in has} == {*ONE_WAY}
+    assert {name for name, has in found.items() if "symmetric" not in has} == {*DIRECTED}
     assert {name for name, has in found.items() if "static" not in has} == {
         "binary-trees",
         "one-peer-exponential",
@@ -151,37 +151,37 @@ def test_what_an_algorithm_may_count_on() -> None:
         ("base-k:1", 8, "expected a whole number from 2 on, as in base-k:2"),
     ],
 )
-def test_what_there_is_not_is_said_in_one_line(name: str, pipelines: int, words: str) -> None:
+def test_invalid_topology_name_or_size_gives_a_one_line_error(name: str, pipelines: int, words: str) -> None:
     with pytest.raises(UserError, match=f"^--topology {name}: {words}$"):
         read_topology(name).of(pipelines)
 
 
-# whoever lives
+# ---- after replicas fail
 
 
 @pytest.mark.parametrize("name", [*TOPOLOGIES, "random-regular:3"])
-def test_those_who_are_left_of_any_number_keep_their_mean_and_hear_of_each_other(name: str) -> None:
+def test_matrices_among_survivors_are_doubly_stochastic_and_connected(name: str) -> None:
     for left in range(1, 32):
         matrices = [dense(matrix) for matrix in read_topology(name).among(range(32 - left, 32))]
         for whole in matrices:
             assert whole.shape == (left, left)
             np.testing.assert_allclose([whole.sum(0), whole.sum(1)], 1)
-        heard = reduce(np.add, matrices) > 0
-        assert (np.linalg.matrix_power(heard.astype(float), left) > 0).all()
+        adjacency = reduce(np.add, matrices) > 0
+        assert (np.linalg.matrix_power(adjacency.astype(float), left) > 0).all()
 
 
 @given(st.sets(st.integers(0, 8), max_size=7))
-def test_a_graph_without_some_of_its_nodes_is_of_its_kind(gone: set[int]) -> None:
+def test_removing_nodes_keeps_a_ring_a_ring_and_a_chain_a_chain(gone: set[int]) -> None:
     left = 9 - len(gone)
     ring, chain = [(node, (node + 1) % 9) for node in range(9)], [(node, node + 1) for node in range(8)]
     assert without(graph_of(9, chain), gone) == graph_of(left, chain[: left - 1])
     assert without(graph_of(9, ring), gone) == graph_of(left, [(node, (node + 1) % left) for node in range(left)])
 
 
-# of one's own
+# ---- custom topologies
 
 
-def test_edges_are_read_from_a_file_and_are_those_of_the_pipelines(tmp_path: Path) -> None:
+def test_edge_file_defines_an_undirected_or_directed_topology(tmp_path: Path) -> None:
     path = tmp_path / "racks.txt"
     path.write_text("# two racks\n0 1\n2 3   # the second\n\n1 2\n")
     topology = read_topology(str(path))
@@ -205,7 +205,7 @@ def test_edges_are_read_from_a_file_and_are_those_of_the_pipelines(tmp_path: Pat
         ("0 1\n1 2", ": it has pipelines 0 to 2, and there are 4"),
     ],
 )
-def test_a_mistake_in_a_file_is_one_line(tmp_path: Path, text: str, words: str) -> None:
+def test_invalid_edge_file_is_rejected_with_the_reason(tmp_path: Path, text: str, words: str) -> None:
     path = tmp_path / "edges"
     path.write_text(text)
     with pytest.raises(UserError) as error:
@@ -215,7 +215,7 @@ def test_a_mistake_in_a_file_is_one_line(tmp_path: Path, text: str, words: str) 
         read_topology("./none")
 
 
-def test_a_topology_may_be_a_function_of_ones_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_topology_can_be_a_plugin_function(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     text = "def row(pipelines): return [(one, one + 1) for one in range(pipelines - 1)]\ndef far(): return [(0, 9)]\n"
     Path("mine.py").write_text(text)

@@ -71,7 +71,7 @@ def test_other_programs_are_refused_even_under_the_name_train_resnet(source: str
         script_task("train_resnet.py")
 
 
-def test_arguments_that_are_not_python_files_are_passed_over() -> None:
+def test_arguments_that_are_not_python_files_are_skipped() -> None:
     Path("data.bin").write_bytes(b"\0\xff" * 10)
     assert find_training_script(["python3", "data.bin", ".", "", "x" * 5000, "-m"], Path()) is None
 
@@ -112,7 +112,7 @@ def test_dry_run_checks_the_memory_of_a_renamed_copy(capfd: pytest.CaptureFixtur
     assert "activations" in printed.out and "not checked" not in printed.err
 
 
-def test_dry_run_does_not_start_another_program_and_says_so(capfd: pytest.CaptureFixture[str]) -> None:
+def test_dry_run_skips_the_memory_check_for_other_programs_and_warns(capfd: pytest.CaptureFixture[str]) -> None:
     Path("train_resnet.py").write_text("open('started', 'w')")
     assert main(["-w", "2", "--dry-run", sys.executable, "train_resnet.py", "--placement", "2x1"]) == 0
     assert "memory was not checked" in capfd.readouterr().err

@@ -1,4 +1,4 @@
-"""Tickets on all stages of a pipeline: the same batches, the same end, whoever asks first."""
+"""BatchDispatcher: all stages of a pipeline get the same global batch indices and stop at the same batch."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pipeline.transport.local import local_transports
 
 
 class Coordinator:
-    """Answers at once: `batch_indices` in their order, then `last`."""
+    """Fake coordinator that replies immediately with `batch_indices` in order, then with None or the error `last`."""
 
     def __init__(self, batch_indices: list[int], last: Exception | None = None) -> None:
         self.batch_indices, self.last = batch_indices, last
@@ -31,58 +31,58 @@ class Coordinator:
         return answer
 
 
-def books(coordinator: Coordinator, stages: int, accumulate: int = 1) -> list[BatchDispatcher]:
+def make_dispatchers(coordinator: Coordinator, stages: int, accumulate: int = 1) -> list[BatchDispatcher]:
     transports = local_transports(stages, timeout_s=5)
-    made = [
+    dispatchers = [
         BatchDispatcher(coordinator, transports[stage], stage=stage, stages=stages, accumulate=accumulate)  # type: ignore[arg-type]
         for stage in range(stages)
     ]
-    for book in made:
-        book.begin(0, 0)
-    return made
+    for dispatcher in dispatchers:
+        dispatcher.begin(0, 0)
+    return dispatchers
 
 
-def test_all_stages_have_the_same_batches_and_only_the_first_asks() -> None:
+def test_all_stages_get_the_same_indices_and_only_the_first_asks_the_coordinator() -> None:
     coordinator = Coordinator([7, 9, 12])
-    for book in books(coordinator, 3):
-        assert [book.batch_index(k) for k in range(4)] == [7, 9, 12, None]
-        assert book.end == 3 and not book.abandoned
+    for dispatcher in make_dispatchers(coordinator, 3):
+        assert [dispatcher.batch_index(k) for k in range(4)] == [7, 9, 12, None]
+        assert dispatcher.end == 3 and not dispatcher.abandoned
     assert coordinator.asked == [0, 1, 2, 3]
 
 
-def test_a_stage_hears_of_a_batch_before_the_first_stage_begins_the_one_before() -> None:
-    first, second = books(Coordinator([3, 4, 5]), 2)
+def test_first_stage_forwards_indices_one_batch_ahead() -> None:
+    first, second = make_dispatchers(Coordinator([3, 4, 5]), 2)
     assert first.batch_index(0) == 3
     assert [second.batch_index(0), second.batch_index(1)] == [3, 4]
 
 
-def test_the_last_stage_may_look_over_a_whole_update() -> None:
-    first, last = books(Coordinator(list(range(8))), 2, accumulate=4)
+def test_last_stage_can_look_ahead_over_a_whole_accumulation_window() -> None:
+    first, last = make_dispatchers(Coordinator(list(range(8))), 2, accumulate=4)
     first.batch_index(0)
     assert last.batch_index(3) == 3
 
 
-def test_what_was_told_in_an_earlier_life_is_passed_over_though_batches_are_numbered_on() -> None:
-    first, second = made = books(Coordinator(list(range(20))), 2)
+def test_stale_indices_from_before_a_rejoin_are_ignored() -> None:
+    first, second = dispatchers = make_dispatchers(Coordinator(list(range(20))), 2)
     assert first.batch_index(2) == 2 == second.batch_index(2)
     first.batch_index(3)
     first.part(4)
-    for book in made:
-        book.life = 1
-        book.begin(0, 9)  # more were granted than were begun
+    for dispatcher in dispatchers:
+        dispatcher.life = 1
+        dispatcher.begin(0, 9)  # more batches were granted than were started
     assert first.batch_index(9) == 9 == second.batch_index(9)
 
 
 @pytest.mark.parametrize(("error", "abandoned"), [(Fenced("away"), False), (CoordinatorLost("gone"), True)])
-def test_whatever_ends_the_tickets_ends_them_at_the_same_batch_everywhere(error: Exception, abandoned: bool) -> None:
-    for book in books(Coordinator([1, 2], error), 2):
-        assert [book.batch_index(k) for k in range(3)] == [1, 2, None]
-        assert book.end == 2 and book.abandoned is abandoned
+def test_fencing_or_coordinator_loss_stops_all_stages_at_the_same_batch(error: Exception, abandoned: bool) -> None:
+    for dispatcher in make_dispatchers(Coordinator([1, 2], error), 2):
+        assert [dispatcher.batch_index(k) for k in range(3)] == [1, 2, None]
+        assert dispatcher.end == 2 and dispatcher.abandoned is abandoned
 
 
-def test_samples_are_those_of_the_ticket_in_the_common_order() -> None:
-    (book,) = books(Coordinator([2, 0]), 1)
-    plan = TrainSampler(size=12, batch_size=4, microbatches=2)
-    keys = DispatchedSampler(plan, book).keys
-    assert keys(0) + keys(1) == plan.keys(4) + plan.keys(5)
-    assert keys(2) == plan.keys(0) and keys(4) == []
+def test_dispatched_sampler_reads_the_samples_of_the_granted_batch_index() -> None:
+    (dispatcher,) = make_dispatchers(Coordinator([2, 0]), 1)
+    sampler = TrainSampler(size=12, batch_size=4, microbatches=2)
+    keys = DispatchedSampler(sampler, dispatcher).keys
+    assert keys(0) + keys(1) == sampler.keys(4) + sampler.keys(5)
+    assert keys(2) == sampler.keys(0) and keys(4) == []

@@ -1,4 +1,4 @@
-"""Which samples a pipeline sees, in which order, and that the loader brings exactly those."""
+"""Samplers (which samples each pipeline sees, in which order) and the MicrobatchFeed that loads them."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from tests.conftest import ROOT
 
 
 @st.composite
-def plans(draw: st.DrawFn) -> TrainSampler:
-    """Pipeline 0 of some plan."""
+def samplers(draw: st.DrawFn) -> TrainSampler:
+    """Draw a random TrainSampler for pipeline 0."""
     least = draw(st.integers(1, 2))
     batch_size = draw(st.integers(least, 9))
     pipelines = draw(st.integers(1, 5))
@@ -43,81 +43,79 @@ def plans(draw: st.DrawFn) -> TrainSampler:
     )
 
 
-def all_pipelines(plan: TrainSampler) -> list[TrainSampler]:
-    return [replace(plan, pipeline=pipeline) for pipeline in range(plan.pipelines)]
+def all_pipelines(sampler: TrainSampler) -> list[TrainSampler]:
+    return [replace(sampler, pipeline=pipeline) for pipeline in range(sampler.pipelines)]
 
 
-def epoch_of(plan: TrainSampler, epoch: int) -> list[list[int]]:
-    first = epoch * plan.batches_per_epoch
-    return [plan.indices(first + batch) for batch in range(plan.batches_per_epoch)]
+def epoch_of(sampler: TrainSampler, epoch: int) -> list[list[int]]:
+    first = epoch * sampler.batches_per_epoch
+    return [sampler.indices(first + batch) for batch in range(sampler.batches_per_epoch)]
 
 
-@given(plans(), st.integers(0, 3))
+@given(samplers(), st.integers(0, 3))
 def test_no_sample_is_seen_twice_in_an_epoch_and_only_the_documented_tail_is_left_out(
-    plan: TrainSampler, epoch: int
+    sampler: TrainSampler, epoch: int
 ) -> None:
-    seen = [index for each in all_pipelines(plan) for batch in epoch_of(each, epoch) for index in batch]
+    seen = [index for each in all_pipelines(sampler) for batch in epoch_of(each, epoch) for index in batch]
     assert len(seen) == len(set(seen))
-    assert set(seen) <= set(range(plan.size))
-    left_out = plan.size - len(seen)
-    global_batch = plan.pipelines * plan.batch_size
-    if plan.drop_last:
-        assert left_out == plan.size % global_batch
+    assert set(seen) <= set(range(sampler.size))
+    left_out = sampler.size - len(seen)
+    global_batch = sampler.pipelines * sampler.batch_size
+    if sampler.drop_last:
+        assert left_out == sampler.size % global_batch
     else:
-        least = plan.microbatches * plan.least
-        assert left_out < plan.pipelines * least
-        assert bool(plan.left_out) == (plan.least > 1 and left_out >= plan.pipelines)
-        if (plan.size % global_batch) // plan.pipelines >= least:
-            assert left_out == plan.size % plan.pipelines
-    assert len(seen) == plan.pipelines * plan.samples_per_epoch
+        least = sampler.microbatches * sampler.least
+        assert left_out < sampler.pipelines * least
+        assert bool(sampler.left_out) == (sampler.least > 1 and left_out >= sampler.pipelines)
+        if (sampler.size % global_batch) // sampler.pipelines >= least:
+            assert left_out == sampler.size % sampler.pipelines
+    assert len(seen) == sampler.pipelines * sampler.samples_per_epoch
 
 
-@given(plans(), st.integers(0, 3))
-def test_several_pipelines_see_the_batches_of_one_pipeline_with_their_joint_batch_size(
-    plan: TrainSampler, epoch: int
-) -> None:
-    joint = replace(plan, pipelines=1, batch_size=plan.pipelines * plan.batch_size, drop_last=True, microbatches=1)
-    parts = [epoch_of(each, epoch) for each in all_pipelines(plan)]
+@given(samplers(), st.integers(0, 3))
+def test_pipelines_together_match_one_pipeline_with_the_global_batch_size(sampler: TrainSampler, epoch: int) -> None:
+    joint = replace(
+        sampler, pipelines=1, batch_size=sampler.pipelines * sampler.batch_size, drop_last=True, microbatches=1
+    )
+    parts = [epoch_of(each, epoch) for each in all_pipelines(sampler)]
     for batch, whole in enumerate(epoch_of(joint, epoch)):
         assert [index for part in parts for index in part[batch]] == whole
 
 
-@given(plans(), st.integers(0, 40))
-def test_all_pipelines_have_equally_long_batches(plan: TrainSampler, batch: int) -> None:
-    lengths = {len(each.indices(batch)) for each in all_pipelines(plan)}
-    assert lengths == {plan.batch_length(batch)}
+@given(samplers(), st.integers(0, 40))
+def test_all_pipelines_have_equally_long_batches(sampler: TrainSampler, batch: int) -> None:
+    lengths = {len(each.indices(batch)) for each in all_pipelines(sampler)}
+    assert lengths == {sampler.batch_length(batch)}
 
 
-@given(plans(), st.integers(0, 40))
-def test_a_batch_is_cut_into_exactly_m_microbatches_that_are_nearly_equal_and_never_empty(
-    plan: TrainSampler, batch: int
-) -> None:
-    parts = [plan.microbatch_indices(batch, part) for part in range(plan.microbatches)]
+@given(samplers(), st.integers(0, 40))
+def test_batch_splits_into_m_nearly_equal_nonempty_microbatches(sampler: TrainSampler, batch: int) -> None:
+    parts = [sampler.microbatch_indices(batch, part) for part in range(sampler.microbatches)]
     lengths = [len(part) for part in parts]
-    assert [index for part in parts for index in part] == plan.indices(batch)
-    assert min(lengths) >= max(plan.least, plan.shortest) and max(lengths) - min(lengths) <= 1
-    first = batch * plan.microbatches
-    assert lengths == [plan.microbatch_length(first + part) for part in range(plan.microbatches)]
-    cut = torch.tensor_split(torch.tensor(plan.indices(batch)), plan.microbatches)
+    assert [index for part in parts for index in part] == sampler.indices(batch)
+    assert min(lengths) >= max(sampler.least, sampler.shortest) and max(lengths) - min(lengths) <= 1
+    first = batch * sampler.microbatches
+    assert lengths == [sampler.microbatch_length(first + part) for part in range(sampler.microbatches)]
+    cut = torch.tensor_split(torch.tensor(sampler.indices(batch)), sampler.microbatches)
     assert parts == [part.tolist() for part in cut]
 
 
-@given(plans(), st.integers(0, 3))
-def test_shard_lists_the_same_batches_as_the_plan(plan: TrainSampler, epoch: int) -> None:
-    order = epoch_order(plan.size, epoch=epoch, seed=plan.seed)
-    for each in all_pipelines(plan):
+@given(samplers(), st.integers(0, 3))
+def test_shard_returns_the_same_batches_as_the_sampler(sampler: TrainSampler, epoch: int) -> None:
+    order = epoch_order(sampler.size, epoch=epoch, seed=sampler.seed)
+    for each in all_pipelines(sampler):
         batches = shard(
             order,
-            pipelines=plan.pipelines,
+            pipelines=sampler.pipelines,
             pipeline=each.pipeline,
-            batch_size=plan.batch_size,
-            drop_last=plan.drop_last,
-            least=plan.microbatches * plan.least,
+            batch_size=sampler.batch_size,
+            drop_last=sampler.drop_last,
+            least=sampler.microbatches * sampler.least,
         )
         assert [batch.tolist() for batch in batches] == epoch_of(each, epoch)
 
 
-def test_the_picture_at_the_top_of_the_module() -> None:
+def test_shard_matches_the_example_in_the_sampler_docstring() -> None:
     order = torch.tensor([7, 2, 9, 4, 0, 5, 1, 8, 3, 6, 10])
     first, second = (
         [b.tolist() for b in shard(order, pipelines=2, pipeline=p, batch_size=2, drop_last=False)] for p in (0, 1)
@@ -126,7 +124,7 @@ def test_the_picture_at_the_top_of_the_module() -> None:
     assert second == [[9, 4], [1, 8], [6]]
 
 
-def test_every_epoch_and_every_seed_has_its_own_order_and_it_is_always_the_same() -> None:
+def test_epoch_order_is_deterministic_and_differs_by_epoch_and_seed() -> None:
     orders = {
         (epoch, seed): tuple(epoch_order(50, epoch=epoch, seed=seed).tolist())
         for epoch in range(4)
@@ -138,8 +136,8 @@ def test_every_epoch_and_every_seed_has_its_own_order_and_it_is_always_the_same(
 
 
 def test_the_keys_of_a_microbatch_carry_the_epoch() -> None:
-    plan = TrainSampler(size=8, batch_size=4, microbatches=2)
-    assert [{epoch for epoch, _ in plan.keys(m)} for m in range(8)] == [{0}] * 4 + [{1}] * 4
+    sampler = TrainSampler(size=8, batch_size=4, microbatches=2)
+    assert [{epoch for epoch, _ in sampler.keys(m)} for m in range(8)] == [{0}] * 4 + [{1}] * 4
 
 
 @given(st.integers(0, 60), st.integers(1, 7), st.integers(1, 9))
@@ -148,10 +146,10 @@ def test_validation_sees_every_sample_exactly_once_over_uneven_shards(
 ) -> None:
     seen = []
     for pipeline in range(pipelines):
-        plan = ValidationSampler(size=size, batch_size=batch_size, pipelines=pipelines, pipeline=pipeline)
-        keys = [plan.keys(m) for m in range(plan.count)]
+        sampler = ValidationSampler(size=size, batch_size=batch_size, pipelines=pipelines, pipeline=pipeline)
+        keys = [sampler.keys(m) for m in range(sampler.count)]
         assert all(len(batch) == batch_size for batch in keys[:-1])
-        assert all(batch and len(batch) == plan.microbatch_length(m) for m, batch in enumerate(keys))
+        assert all(batch and len(batch) == sampler.microbatch_length(m) for m, batch in enumerate(keys))
         seen += [index for batch in keys for _, index in batch]
     assert seen == list(range(size))
 
@@ -172,7 +170,7 @@ def test_validation_sees_every_sample_exactly_once_over_uneven_shards(
         ({"size": 0}, "0 training samples"),
     ],
 )
-def test_a_plan_that_cannot_be_is_refused_in_one_line(wrong: dict[str, int], message: str) -> None:
+def test_invalid_sampler_arguments_give_a_one_line_error(wrong: dict[str, int], message: str) -> None:
     good = {"size": 100, "batch_size": 8, "pipelines": 2, "pipeline": 1, "microbatches": 4}
     with pytest.raises(UserError, match=message) as caught:
         TrainSampler(**good | wrong)
@@ -181,7 +179,7 @@ def test_a_plan_that_cannot_be_is_refused_in_one_line(wrong: dict[str, int], mes
 
 @dataclass(frozen=True)
 class Numbers:
-    """Sample (epoch, index) is ([epoch, index], index squared); reading `bad` is the user's mistake."""
+    """Dataset whose sample (epoch, index) is ([epoch, index], index squared); reading `bad` raises UserError."""
 
     size: int
     bad: int = -1
@@ -202,23 +200,23 @@ def keys_in(tensors: tuple[Tensor, ...]) -> list[tuple[int, int]]:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("workers", [0, 2])
-def test_the_feed_brings_exactly_the_planned_microbatches_across_epochs(workers: int) -> None:
-    plan = TrainSampler(size=23, batch_size=4, pipelines=2, pipeline=1, microbatches=2, seed=5)
-    per_epoch = plan.batches_per_epoch * plan.microbatches
-    feed = MicrobatchFeed(Numbers(23), plan, start_microbatch=3, stop_microbatch=3 * per_epoch, workers=workers)
+def test_feed_yields_the_samplers_microbatches_across_epochs(workers: int) -> None:
+    sampler = TrainSampler(size=23, batch_size=4, pipelines=2, pipeline=1, microbatches=2, seed=5)
+    per_epoch = sampler.batches_per_epoch * sampler.microbatches
+    feed = MicrobatchFeed(Numbers(23), sampler, start_microbatch=3, stop_microbatch=3 * per_epoch, workers=workers)
     received = list(feed)
     assert [microbatch for microbatch, _ in received] == list(range(3, 3 * per_epoch))
     for microbatch, tensors in received:
-        assert keys_in(tensors) == plan.keys(microbatch)
-        assert tensors[1].tolist() == [index**2 for _, index in plan.keys(microbatch)]
+        assert keys_in(tensors) == sampler.keys(microbatch)
+        assert tensors[1].tolist() == [index**2 for _, index in sampler.keys(microbatch)]
 
 
 @settings(max_examples=25, deadline=None)
-@given(plans(), st.integers(0, 60))
-def test_a_feed_that_starts_later_goes_on_as_one_that_never_stopped(plan: TrainSampler, start: int) -> None:
-    assume(plan.size < 60)
-    later = MicrobatchFeed(Numbers(plan.size), plan, start_microbatch=start, stop_microbatch=start + 5)
-    throughout = MicrobatchFeed(Numbers(plan.size), plan, stop_microbatch=start + 5)
+@given(samplers(), st.integers(0, 60))
+def test_resumed_feed_matches_an_uninterrupted_feed(sampler: TrainSampler, start: int) -> None:
+    assume(sampler.size < 60)
+    later = MicrobatchFeed(Numbers(sampler.size), sampler, start_microbatch=start, stop_microbatch=start + 5)
+    throughout = MicrobatchFeed(Numbers(sampler.size), sampler, stop_microbatch=start + 5)
     expected = [(m, keys_in(tensors)) for m, tensors in throughout][start:]
     assert [(m, keys_in(tensors)) for m, tensors in later] == expected
 
@@ -226,8 +224,8 @@ def test_a_feed_that_starts_later_goes_on_as_one_that_never_stopped(plan: TrainS
 @pytest.mark.integration
 @pytest.mark.parametrize("workers", [0, 2])
 def test_a_validation_feed_ends_and_can_be_run_again(workers: int) -> None:
-    plan = ValidationSampler(size=11, batch_size=2, pipelines=2, pipeline=1)
-    feed = MicrobatchFeed(Numbers(11), plan, workers=workers)
+    sampler = ValidationSampler(size=11, batch_size=2, pipelines=2, pipeline=1)
+    feed = MicrobatchFeed(Numbers(11), sampler, workers=workers)
     for _ in range(2):
         keys = [key for _, tensors in feed for key in keys_in(tensors)]
         assert keys == [(0, index) for index in range(5, 11)]
@@ -235,11 +233,11 @@ def test_a_validation_feed_ends_and_can_be_run_again(workers: int) -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("workers", [0, 2])
-def test_what_a_worker_cannot_read_is_one_line_in_the_main_process_after_the_good_ones(workers: int) -> None:
-    plan = ValidationSampler(size=12, batch_size=2)
+def test_read_error_is_raised_in_the_main_process_after_the_earlier_microbatches(workers: int) -> None:
+    sampler = ValidationSampler(size=12, batch_size=2)
     received = []
     with pytest.raises(UserError) as caught:
-        received.extend(m for m, _ in MicrobatchFeed(Numbers(12, bad=7), plan, workers=workers))
+        received.extend(m for m, _ in MicrobatchFeed(Numbers(12, bad=7), sampler, workers=workers))
     assert str(caught.value) == "sample 7 is damaged; delete it"
     assert received == [0, 1, 2]
 
@@ -273,23 +271,23 @@ def test_closing_a_feed_half_way_ends_its_workers() -> None:
 
 
 @pytest.mark.integration
-def test_a_feed_that_nobody_holds_any_more_ends_its_workers_without_a_complaint(
+def test_garbage_collected_feed_stops_its_workers_without_errors(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    complaints: list[object] = []
-    monkeypatch.setattr(sys, "unraisablehook", complaints.append)
+    unraisable: list[object] = []
+    monkeypatch.setattr(sys, "unraisablehook", unraisable.append)
     reading = iter(MicrobatchFeed(Numbers(100), TrainSampler(size=100, batch_size=2), workers=1))
     next(reading)
-    circle: list[object] = [reading]
-    circle.append(circle)  # so that the collector finds it, which has cleared weak references by then
-    del reading, circle
+    cycle: list[object] = [reading]
+    cycle.append(cycle)  # freed by the cycle collector, which clears weak references first
+    del reading, cycle
     gc.collect()
-    assert not multiprocessing.active_children() and not complaints
+    assert not multiprocessing.active_children() and not unraisable
 
 
 @dataclass(frozen=True)
 class Stuck(Numbers):
-    """Reading sample 3 never ends, as on a file system that is gone."""
+    """Dataset that hangs on sample 3, as on an unresponsive file system."""
 
     def __getitem__(self, key: Key) -> tuple[Tensor, ...]:
         while key == (0, 3):
@@ -301,14 +299,14 @@ class Stuck(Numbers):
 
 
 @pytest.mark.integration
-def test_a_worker_that_hangs_is_waited_for_until_the_deadline_and_the_message_says_what_it_reads() -> None:
+def test_hung_worker_times_out_and_the_error_names_the_file() -> None:
     feed = MicrobatchFeed(Stuck(12), ValidationSampler(size=12, batch_size=2), workers=1, timeout_s=2.0)
     with pytest.raises(UserError, match=r"sent nothing for 2 s; process 0 was reading /data/3\.jpg; .*--timeout"):
         list(feed)
     assert not multiprocessing.active_children()
 
 
-def test_shared_memory_serves_where_it_is_large_enough_and_its_socket_can_be_made() -> None:
+def test_shared_memory_needs_enough_space_and_a_short_socket_path() -> None:
     folder = "/tmp"
     assert can_use_shared_memory(needed_bytes=10, free_bytes=10, temporary=folder)
     assert can_use_shared_memory(needed_bytes=10, free_bytes=None, temporary=folder)
@@ -317,14 +315,14 @@ def test_shared_memory_serves_where_it_is_large_enough_and_its_socket_can_be_mad
 
 
 @pytest.mark.integration
-def test_a_temporary_folder_whose_path_no_socket_can_have_changes_nothing(
+def test_feed_works_with_a_temp_directory_too_long_for_a_socket_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = tmp_path / ("x" * 100)
     folder.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(folder))
-    plan = ValidationSampler(size=11, batch_size=2)
-    keys = [key for _, tensors in MicrobatchFeed(Numbers(11), plan, workers=2) for key in keys_in(tensors)]
+    sampler = ValidationSampler(size=11, batch_size=2)
+    keys = [key for _, tensors in MicrobatchFeed(Numbers(11), sampler, workers=2) for key in keys_in(tensors)]
     assert keys == [(0, index) for index in range(11)]
 
 
@@ -343,7 +341,7 @@ if __name__ == "__main__":
 
 @pytest.mark.integration
 @pytest.mark.skipif(os.geteuid() != 0, reason="a small /dev/shm needs root")
-def test_a_shared_memory_smaller_than_a_microbatch_changes_nothing() -> None:
+def test_feed_works_with_shared_memory_smaller_than_a_microbatch() -> None:
     code = shlex.quote(READ_LARGE)
     small = f"mount -t tmpfs -o size=512k tmpfs /dev/shm && exec {sys.executable} -c {code}"
     run = subprocess.run(["unshare", "-m", "sh", "-c", small], cwd=ROOT, capture_output=True, text=True, timeout=100)
@@ -373,7 +371,7 @@ if __name__ == "__main__":
 
 @pytest.mark.integration
 @pytest.mark.parametrize("state", ["", "locked", "locked and unheard"])
-def test_a_killed_worker_is_an_error_and_no_hang(state: str) -> None:
+def test_killed_worker_raises_instead_of_hanging(state: str) -> None:
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[3])}
     run = subprocess.run(
         [sys.executable, "-c", KILL_A_WORKER, state], env=environment, capture_output=True, text=True, timeout=100
@@ -397,25 +395,25 @@ def test_a_killed_worker_is_an_error_and_no_hang(state: str) -> None:
         (12, 8, 2, ""),
     ],
 )
-def test_a_last_microbatch_of_one_is_left_out_where_the_model_needs_two(
+def test_last_microbatch_of_one_sample_is_dropped_if_the_model_needs_two(
     size: int, batch_size: int, microbatches: int, said: str
 ) -> None:
-    plan = TrainSampler(size=size, batch_size=batch_size, microbatches=microbatches, least=2)
-    assert re.match(said, plan.left_out) if said else not plan.left_out
-    assert plan.shortest >= 2
-    seen = {index for epoch in range(30) for batch in epoch_of(plan, epoch) for index in batch}
+    sampler = TrainSampler(size=size, batch_size=batch_size, microbatches=microbatches, least=2)
+    assert re.match(said, sampler.left_out) if said else not sampler.left_out
+    assert sampler.shortest >= 2
+    seen = {index for epoch in range(30) for batch in epoch_of(sampler, epoch) for index in batch}
     assert seen == set(range(size)), "different ones each time"
 
 
 @pytest.mark.integration
-def test_workers_read_a_class_that_cannot_be_pickled_whatever_the_default_start_method() -> None:
+def test_workers_read_an_unpicklable_dataset_even_if_the_default_start_method_is_spawn() -> None:
     class Local(Numbers):
         pass
 
-    plan, before = TrainSampler(size=8, batch_size=4), multiprocessing.get_start_method(allow_none=True)
+    sampler, before = TrainSampler(size=8, batch_size=4), multiprocessing.get_start_method(allow_none=True)
     multiprocessing.set_start_method("spawn", force=True)
     try:
-        received = list(MicrobatchFeed(Local(8), plan, start_microbatch=0, stop_microbatch=2, workers=1))
+        received = list(MicrobatchFeed(Local(8), sampler, start_microbatch=0, stop_microbatch=2, workers=1))
     finally:
         multiprocessing.set_start_method(before, force=True)
-    assert [keys_in(tensors) for _, tensors in received] == [plan.keys(0), plan.keys(1)]
+    assert [keys_in(tensors) for _, tensors in received] == [sampler.keys(0), sampler.keys(1)]

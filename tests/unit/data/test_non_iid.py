@@ -1,4 +1,4 @@
-"""Data that differ between pipelines: everybody has its own, always, and of some classes more than of others."""
+"""Non-IID data partitioning: each pipeline reads a fixed, disjoint share with a skewed class distribution."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from pipeline.errors import UserError
 LABELS = torch.arange(1003) % 10
 
 
-def largest_class(how: str, *, seed: int = 0) -> float:
-    """The part of a share that is of its most frequent class, in the mean of the shares."""
+def majority_class_fraction(how: str, *, seed: int = 0) -> float:
+    """Return the fraction of a share that belongs to its most frequent class, averaged over the shares."""
     own = shares(LABELS, 5, how=how, seed=seed)
     return sum(float(torch.bincount(LABELS[share]).max()) / len(share) for share in own) / len(own)
 
@@ -27,7 +27,7 @@ def largest_class(how: str, *, seed: int = 0) -> float:
     how=st.sampled_from(["fixed", "sorted", "dirichlet:0.001", "dirichlet:0.3", "dirichlet:100"]),
     seed=st.integers(0, 5),
 )
-def test_shares_are_equally_large_and_no_sample_is_in_two(size: int, count: int, how: str, seed: int) -> None:
+def test_shares_are_equal_in_size_disjoint_and_deterministic(size: int, count: int, how: str, seed: int) -> None:
     own = shares(LABELS[:size], count, how=how, seed=seed)
     assert [len(share) for share in own] == [size // count] * count
     assert len(set(torch.cat(own).tolist())) == size // count * count
@@ -35,23 +35,23 @@ def test_shares_are_equally_large_and_no_sample_is_in_two(size: int, count: int,
     assert all(torch.equal(one, other) for one, other in zip(own, again, strict=True)), "the seed decides"
 
 
-def test_the_smaller_alpha_is_the_fewer_classes_a_share_has() -> None:
-    parts = [largest_class(f"dirichlet:{alpha}") for alpha in (1000, 1, 0.1)]
+def test_smaller_dirichlet_alpha_gives_more_class_skew() -> None:
+    parts = [majority_class_fraction(f"dirichlet:{alpha}") for alpha in (1000, 1, 0.1)]
     assert 0.1 < parts[0] < 0.2 < parts[1] < parts[2], "there are ten classes"
-    assert largest_class("fixed") < 0.2
-    assert largest_class("sorted") == pytest.approx(0.5, abs=0.01), "two for each of five"
+    assert majority_class_fraction("fixed") < 0.2
+    assert majority_class_fraction("sorted") == pytest.approx(0.5, abs=0.01), "two for each of five"
 
 
 @pytest.mark.parametrize("team", [1, 2])
-def test_every_pipeline_reads_its_own_and_nothing_else(team: int) -> None:
-    """Whether batches are numbered beforehand, or tickets are handed out to everybody, or teams, in turn."""
+def test_every_pipeline_reads_only_its_share(team: int) -> None:
+    """Holds for static sharding and for global batch indices dealt round-robin to pipelines or teams."""
     count, batch = 3, 4 * team
     own = shares(LABELS, count, how="dirichlet:0.1", seed=1)
     order, size = InterleavedOrder(own, batch_size=batch), whole_batches(len(LABELS), together=count * batch)
     rounds = size // (count * batch)
     for place, share in enumerate(own):
-        beforehand = TrainSampler(size=size, batch_size=batch, pipelines=count, pipeline=place, order=order)
-        read = [index for k in range(2 * rounds) for index in beforehand.indices(k)]
+        static = TrainSampler(size=size, batch_size=batch, pipelines=count, pipeline=place, order=order)
+        read = [index for k in range(2 * rounds) for index in static.indices(k)]
         mates = [
             TrainSampler(size=size, batch_size=batch // team, pipelines=team, pipeline=mate, order=order)
             for mate in range(team)
@@ -64,6 +64,6 @@ def test_every_pipeline_reads_its_own_and_nothing_else(team: int) -> None:
 
 
 @pytest.mark.parametrize("given", ["by-hand", "dirichlet:0", "dirichlet:x", "sorted:3"])
-def test_what_is_no_way_to_divide_data_is_refused(given: str) -> None:
+def test_invalid_partition_data_value_is_rejected(given: str) -> None:
     with pytest.raises(UserError, match=f"--partition-data {given}: expected random, fixed, sorted or dirichlet:ALPHA"):
         parse_data_partition(given)

@@ -1,4 +1,4 @@
-"""Stretches of the common order between two stops, and which update a ticket is."""
+"""Segments (ranges of global batch indices between sync points) and the mapping from batch index to update."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ def test_a_segment_per_epoch_holds_all_its_batches() -> None:
     assert [segments.batch_indices(n) for n in range(2)] == [(0, 10), (10, 20)]
 
 
-def test_checkpoints_cut_an_epoch_where_all_reduce_would_write_them() -> None:
+def test_checkpoints_split_an_epoch_at_the_same_steps_as_under_all_reduce() -> None:
     step_schedule = StepSchedule(batches_per_epoch=4, epochs=1, checkpoint_every=3)
     segments = Segments(step_schedule=step_schedule, pipelines=2, global_batches_per_epoch=8)
     assert segments.sync_points == (3, 4)
     assert [segments.batch_indices(n) for n in range(2)] == [(0, 6), (6, 8)]
 
 
-def test_a_resumed_run_begins_where_the_other_ended() -> None:
+def test_resumed_run_starts_at_the_first_unread_batch_index() -> None:
     step_schedule = StepSchedule(batches_per_epoch=4, epochs=2, start=4, made=4)
     assert Segments(
         step_schedule=step_schedule, pipelines=2, global_batches_per_epoch=8, first_batch_index=8
@@ -34,7 +34,7 @@ def test_a_resumed_run_begins_where_the_other_ended() -> None:
 @given(
     st.integers(1, 6), st.integers(1, 12), st.integers(1, 3), st.integers(1, 3), st.integers(0, 5), st.integers(0, 20)
 )
-def test_segments_cover_every_ticket_once_and_updates_never_fall(
+def test_segments_cover_every_batch_index_once_and_updates_never_decrease(
     pipelines: int, batches: int, epochs: int, accumulate: int, every: int, extra: int
 ) -> None:
     step_schedule = StepSchedule(
@@ -62,10 +62,10 @@ def test_segments_cover_every_ticket_once_and_updates_never_fall(
     st.integers(0, 30),
     st.integers(1, 2),
 )
-def test_another_number_of_pipelines_reads_the_rest_of_a_begun_epoch_once_and_its_epochs_end_alike(
+def test_resume_with_a_different_pipeline_count_reads_the_rest_of_the_epoch_once(
     before: int, after: int, accumulate: int, size: int, batch_size: int, updates: int, microbatches: int
 ) -> None:
-    """The first run stops after an update; the second one's batches and tickets are the rest, and whole epochs."""
+    """The first run stops after an update; the resumed run reads the rest of that epoch, then whole epochs."""
     batch_size = max(batch_size, microbatches)
     old = TrainSampler(size=size, batch_size=batch_size, pipelines=before, microbatches=microbatches, seed=3)
     first = StepSchedule(batches_per_epoch=old.batches_per_epoch, epochs=4, accumulate=accumulate)
@@ -130,7 +130,7 @@ def test_another_number_of_pipelines_reads_the_rest_of_a_begun_epoch_once_and_it
         assert numbers == sorted(numbers) and numbers[0] == made and numbers[-1] == step_schedule.total_updates - 1
 
 
-def test_the_picture_of_an_epoch_that_another_number_of_pipelines_began() -> None:
+def test_update_boundaries_after_a_mid_epoch_resume_match_a_worked_example() -> None:
     step_schedule = StepSchedule(batches_per_epoch=5, epochs=2, accumulate=2, start=2, made=5)
     assert [step_schedule.updates_after(n) for n in (2, 4, 5, 7, 9, 10)] == [5, 6, 7, 8, 9, 10]
     assert [step_schedule.batch_after(n) for n in range(5, 11)] == [2, 4, 5, 7, 9, 10]

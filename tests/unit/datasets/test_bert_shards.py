@@ -1,4 +1,4 @@
-"""Token data sets: shards as NVIDIA writes them, read a row at a time, and what is said about damaged ones."""
+"""BERT token datasets: row-wise reading of NVIDIA-format HDF5 shards, corrupt shards and synthetic sequences."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def shard_arrays(rows: int, first: int = 0) -> dict[str, np.ndarray]:
 
 
 def write_shard(path: Path, arrays: dict[str, np.ndarray]) -> Path:
-    """As create_pretraining_data.py does: int32 and int8, gzip, chunks of h5py's choice."""
+    """Write a shard as NVIDIA's create_pretraining_data.py does: int32 and int8, gzip, h5py's default chunks."""
     with h5py.File(path, "w") as file:
         for key, array in arrays.items():
             file.create_dataset(key, data=array, dtype=TYPES.get(key, "i4"), compression="gzip")
@@ -93,7 +93,7 @@ def test_targets_are_read_without_the_inputs(folder: Path) -> None:
         train.inputs[3]
 
 
-def test_shards_named_test_are_validated_on(folder: Path) -> None:
+def test_shards_named_test_form_the_validation_split(folder: Path) -> None:
     assert load(folder).val is None
     write_shard(folder / "wikicorpus_en_test_0.hdf5", shard_arrays(5))
     splits = load(folder)
@@ -116,7 +116,7 @@ def test_loader_processes_read_every_row_once_an_epoch(workers: int, folder: Pat
     assert seen[:33] != seen[33:]
 
 
-def test_few_files_stay_open_and_the_ones_used_last(folder: Path) -> None:
+def test_open_files_are_kept_in_a_bounded_lru_cache(folder: Path) -> None:
     shards = Shards(sorted(folder.glob("*.hdf5")), open_files=3)
     inputs = WikiInputs(shards)
     assert not shards._handles  # opened when first read, not when built
@@ -128,7 +128,7 @@ def test_few_files_stay_open_and_the_ones_used_last(folder: Path) -> None:
 
 
 def test_threads_share_open_files(folder: Path) -> None:
-    """A file is closed for another one when nobody reads it."""
+    """A file is evicted from the cache of open files only while no thread reads it."""
     inputs = WikiInputs(Shards(sorted(folder.glob("*.hdf5")), open_files=1))
 
     def read(first: int) -> list[int]:
@@ -154,27 +154,27 @@ def test_reading_one_row_of_a_large_shard_reads_a_small_part_of_it(tmp_path: Pat
     assert row.tolist() == arrays["input_ids"][777].tolist()
 
 
-# ---- damage ------------------------------------------------------------------------------------------------------
+# ---- invalid input -----------------------------------------------------------------------------------------------
 
 
-def refused(message: str, folder: Path, **options: Any) -> None:
+def assert_load_fails(message: str, folder: Path, **options: Any) -> None:
     with pytest.raises(UserError, match=message) as caught:
         load(folder, **options)
     assert "\n" not in str(caught.value)
 
 
-def test_a_missing_folder_and_one_without_shards_are_named(tmp_path: Path) -> None:
-    refused(f"wiki: no folder {tmp_path}/x; .*prepare-wiki", tmp_path / "x")
-    refused(rf"wiki: no \*.hdf5 shards to train on in {tmp_path}; .*prepare-wiki", tmp_path)
+def test_missing_directory_or_shards_are_reported(tmp_path: Path) -> None:
+    assert_load_fails(f"wiki: no folder {tmp_path}/x; .*prepare-wiki", tmp_path / "x")
+    assert_load_fails(rf"wiki: no \*.hdf5 shards to train on in {tmp_path}; .*prepare-wiki", tmp_path)
     with pytest.raises(UserError, match="wiki: no folder given"):
         datasets.load("wiki", kind="tokens")
 
 
 @pytest.mark.parametrize("key", KEYS)
-def test_a_missing_key_is_named_with_its_file(key: str, folder: Path) -> None:
+def test_missing_key_is_reported_with_its_file(key: str, folder: Path) -> None:
     bad = folder / "wikicorpus_en_training_7.hdf5"
     write_shard(bad, {name: array for name, array in shard_arrays(3).items() if name != key})
-    refused(f"{bad}: no key '{key}'; expected input_ids, ", folder)
+    assert_load_fails(f"{bad}: no key '{key}'; expected input_ids, ", folder)
 
 
 DAMAGE: dict[str, tuple[Callable[[dict[str, np.ndarray]], Any], str]] = {
@@ -187,42 +187,42 @@ DAMAGE: dict[str, tuple[Callable[[dict[str, np.ndarray]], Any], str]] = {
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
-def test_wrong_shapes_are_named_with_their_file(damage: str, folder: Path) -> None:
+def test_wrong_shapes_are_reported_with_their_file(damage: str, folder: Path) -> None:
     bad = folder / "wikicorpus_en_training_7.hdf5"
     arrays = shard_arrays(3)
     change, message = DAMAGE[damage]
     change(arrays)
     write_shard(bad, arrays)
-    refused(f"{bad}: {message}", folder)
+    assert_load_fails(f"{bad}: {message}", folder)
 
 
-def test_numbers_with_a_point_are_refused(folder: Path) -> None:
+def test_floating_point_arrays_are_rejected(folder: Path) -> None:
     bad = folder / "wikicorpus_en_training_7.hdf5"
     with h5py.File(bad, "w") as file:
         for key, array in shard_arrays(3).items():
             file.create_dataset(key, data=array.astype("f4"))
-    refused(f"{bad}: input_ids is float32", folder)
+    assert_load_fails(f"{bad}: input_ids is float32", folder)
 
 
 @pytest.mark.parametrize("content", [b"", b"no hdf5", None])
-def test_a_file_that_is_no_hdf5_is_named(content: bytes | None, folder: Path) -> None:
+def test_invalid_hdf5_file_is_reported(content: bytes | None, folder: Path) -> None:
     bad = folder / "wikicorpus_en_training_7.hdf5"
     bad.write_bytes(bad.read_bytes()[:700] if content is None else content)
-    refused(f"{bad}: not a readable HDF5 file", folder)
+    assert_load_fails(f"{bad}: not a readable HDF5 file", folder)
 
 
-def test_a_shard_that_somebody_writes_and_one_that_is_gone_are_not_called_damaged(folder: Path) -> None:
+def test_locked_or_deleted_shard_is_not_reported_as_corrupt(folder: Path) -> None:
     shard = folder / "wikicorpus_en_training_0.hdf5"
     train = load(folder).train
     with shard.open("rb") as writer:
         fcntl.flock(writer, fcntl.LOCK_EX)
-        refused(f"{shard}: another program is writing it .it is locked.; wait until that has ended", folder)
+        assert_load_fails(f"{shard}: another program is writing it .it is locked.; wait until that has ended", folder)
     shard.unlink()
     with pytest.raises(UserError, match=r"training_0\.hdf5, row 0: cannot be read \(No such file or directory\)"):
         train.inputs[0]
 
 
-def test_a_single_shard_without_rows_is_passed_over(folder: Path) -> None:
+def test_empty_shard_is_skipped(folder: Path) -> None:
     write_shard(folder / "wikicorpus_en_training_3.hdf5", shard_arrays(0))
     train = load(folder).train
     assert train.size == 30 and int(train.inputs[9][0][0]) == 10 + 12
@@ -231,7 +231,7 @@ def test_a_single_shard_without_rows_is_passed_over(folder: Path) -> None:
 def test_shards_without_any_row_are_refused(tmp_path: Path) -> None:
     for number in range(2):
         write_shard(tmp_path / f"wiki_{number}.hdf5", shard_arrays(0))
-    refused(f"{tmp_path}: the shards have no rows", tmp_path)
+    assert_load_fails(f"{tmp_path}: the shards have no rows", tmp_path)
 
 
 def change_row(path: Path, key: str, value: Any) -> None:
@@ -254,7 +254,7 @@ def change_row(path: Path, key: str, value: Any) -> None:
     ],
 )
 @pytest.mark.parametrize("workers", [0, 1])
-def test_values_out_of_range_are_named_with_file_and_row(
+def test_values_out_of_range_are_reported_with_file_and_row(
     key: str, value: int, message: str, workers: int, folder: Path
 ) -> None:
     bad = folder / "wikicorpus_en_training_2.hdf5"
@@ -274,7 +274,9 @@ def test_values_out_of_range_are_named_with_file_and_row(
 
 def test_the_sequence_length_of_the_model_must_be_that_of_the_shards(folder: Path) -> None:
     assert load(folder, sequence_length=LENGTH).train.size == 33
-    refused("sequences of 16 tokens, the model has 128; give --sequence-length 16", folder, sequence_length=128)
+    assert_load_fails(
+        "sequences of 16 tokens, the model has 128; give --sequence-length 16", folder, sequence_length=128
+    )
 
 
 # ---- synthetic ---------------------------------------------------------------------------------------------------

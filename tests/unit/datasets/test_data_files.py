@@ -1,4 +1,4 @@
-"""Vocabularies, image lists, raw text, BERT configurations and records, in the forms in which people have them."""
+"""Reading vocabularies, image lists, raw text, BERT configs and RecordIO files in their real-world variants."""
 
 from __future__ import annotations
 
@@ -180,7 +180,7 @@ def test_the_images_of_a_face_data_set_are_read(label, tmp_path):
     [pack(ImageRecord((2.0, 5.0, 0.0, 0.1, 0.1, 0.5, 0.5), 0, jpeg(0))), b"text", b"longer text " * 9],
     ids=["detection", "short", "long"],
 )
-def test_sound_records_of_another_layout_are_not_called_damaged(record, tmp_path):
+def test_valid_records_of_another_layout_are_not_reported_as_corrupt(record, tmp_path):
     with pytest.raises(UserError, match="valid RecordIO of another layout") as caught:
         load_records(tmp_path, [record] * 2)
     assert "again" not in str(caught.value)

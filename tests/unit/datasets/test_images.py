@@ -1,4 +1,4 @@
-"""Image data sets: shapes, normalisation, augmentation by key, and one clear line for every kind of damage."""
+"""Image datasets: shapes, normalisation, deterministic augmentation, and one-line errors for corrupt input."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Maker = Callable[[Path], dict[str, Any]]
 
 
 def write_cifar(folder: Path, variant: Variant, images: int = 12) -> None:
-    """The files of one CIFAR, in its own format, with a few random images in each."""
+    """Write the files of a CIFAR variant in its native format, with a few random images in each."""
     random = np.random.default_rng(0)
     (folder / variant.folder).mkdir(parents=True, exist_ok=True)
     for name in (*variant.train, *variant.val):
@@ -138,7 +138,7 @@ def test_training_images_change_by_epoch_and_by_seed_and_validation_images_do_no
 
 @pytest.mark.integration
 @pytest.mark.parametrize("make", ALL)
-def test_loader_processes_bring_the_same_images_as_reading_in_place(make: Maker, tmp_path: Path) -> None:
+def test_loader_workers_yield_the_same_images_as_the_main_process(make: Maker, tmp_path: Path) -> None:
     train = datasets.load(**make(tmp_path)).train
     plan = TrainSampler(size=train.size, batch_size=4, microbatches=2, seed=1)
     stop = min(30, 2 * plan.batches_per_epoch * plan.microbatches)
@@ -184,7 +184,7 @@ def test_bright_pixels_do_not_wrap(tmp_path: Path) -> None:
     torch.testing.assert_close(train.inputs[0][0].mean((1, 2)), torch.tensor(expected), atol=1e-4, rtol=1e-4)
 
 
-def test_digits_are_standardised_and_every_class_is_held_out_by_a_fifth() -> None:
+def test_digits_are_standardised_and_split_80_20_by_class() -> None:
     splits = datasets.load("digits")
     assert splits.val is not None and (splits.train.size, splits.val.size) == (1442, 355)
     images = torch.stack([splits.train.inputs[index][0] for index in range(splits.train.size)])
@@ -211,7 +211,7 @@ def test_the_held_out_digits_are_the_same_for_every_seed_and_never_trained_on() 
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_random_resized_crop_is_torchvisions(seed: int) -> None:
+def test_random_resized_crop_matches_torchvision(seed: int) -> None:
     image = torch.randint(0, 256, (3, 50, 90), dtype=torch.uint8)
     torch.manual_seed(seed)
     expected = v2.RandomResizedCrop(24, antialias=True)(image)
@@ -252,7 +252,7 @@ def test_cifar_images_can_be_rotated(tmp_path: Path) -> None:
 # ---- folders -----------------------------------------------------------------------------------------------------
 
 
-def test_the_classes_of_train_number_those_of_val(tmp_path: Path) -> None:
+def test_validation_uses_the_class_indices_of_the_training_split(tmp_path: Path) -> None:
     write_images(tmp_path / "train", ("ape", "bee", "cow"))
     write_images(tmp_path / "val", ("cow",))
     val = datasets.load("imagefolder", data_dir=tmp_path).val
@@ -268,7 +268,7 @@ def test_labels_are_read_without_decoding_any_image(tmp_path: Path) -> None:
     assert [int(train.targets[5, i][0]) for i in range(4)] == [0, 0, 1, 1]
 
 
-def test_image_folders_take_thumbnails_as_they_are_and_photographs_at_224(tmp_path: Path) -> None:
+def test_imagefolder_keeps_the_size_of_small_images_and_resizes_large_ones_to_224(tmp_path: Path) -> None:
     write_images(tmp_path / "small" / "train", ("ape",), side=32)
     write_images(tmp_path / "large" / "train", ("ape",), side=100)
     for folder, size in (("small", 32), ("large", 224)):
@@ -295,7 +295,7 @@ def test_imagenet_is_found_through_the_environment(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["imagenet", "imagefolder"])
-def test_without_a_validation_folder_one_line_says_so(name: str, tmp_path: Path) -> None:
+def test_missing_validation_directory_warns_once(name: str, tmp_path: Path) -> None:
     write_images(tmp_path / "train", ("n01",))
     lines: list[str] = []
     assert datasets.load(name, data_dir=tmp_path, warn=lines.append).val is None
@@ -304,10 +304,10 @@ def test_without_a_validation_folder_one_line_says_so(name: str, tmp_path: Path)
     assert len(lines) == 1
 
 
-# ---- damage ------------------------------------------------------------------------------------------------------
+# ---- invalid input -----------------------------------------------------------------------------------------------
 
 
-def refused(message: str, **options: Any) -> None:
+def assert_load_fails(message: str, **options: Any) -> None:
     with pytest.raises(UserError, match=message) as caught:
         datasets.load(**options)
     assert "\n" not in str(caught.value)
@@ -322,31 +322,31 @@ def refused(message: str, **options: Any) -> None:
         ("imagefolder", "give --data DIR"),
     ],
 )
-def test_a_missing_folder_is_named_with_what_to_do(name: str, remedy: str, tmp_path: Path) -> None:
-    refused(f"{name}: no folder given; .*{remedy}", name=name, environment={})
-    refused(f"{name}: no folder {tmp_path}/x; .*{remedy}", name=name, data_dir=tmp_path / "x")
-    refused(f"{name}: no folder {tmp_path}/.*; .*{remedy}", name=name, data_dir=tmp_path)
+def test_missing_directory_is_reported_with_a_remedy(name: str, remedy: str, tmp_path: Path) -> None:
+    assert_load_fails(f"{name}: no folder given; .*{remedy}", name=name, environment={})
+    assert_load_fails(f"{name}: no folder {tmp_path}/x; .*{remedy}", name=name, data_dir=tmp_path / "x")
+    assert_load_fails(f"{name}: no folder {tmp_path}/.*; .*{remedy}", name=name, data_dir=tmp_path)
 
 
 def test_a_missing_validation_root_is_refused(tmp_path: Path) -> None:
     write_images(tmp_path / "a", ("n01",))
     roots = {"IMAGENET_TRAIN_ROOT": str(tmp_path / "a"), "IMAGENET_VAL_ROOT": str(tmp_path / "b")}
-    refused(f"IMAGENET_VAL_ROOT: no folder {tmp_path}/b", name="imagenet", environment=roots)
+    assert_load_fails(f"IMAGENET_VAL_ROOT: no folder {tmp_path}/b", name="imagenet", environment=roots)
 
 
-def test_an_empty_class_and_a_folder_without_classes_are_named(tmp_path: Path) -> None:
+def test_empty_class_directory_or_no_classes_is_reported(tmp_path: Path) -> None:
     write_images(tmp_path / "train", ("ape", "bee"))
     (tmp_path / "train" / "cow").mkdir()
     (tmp_path / "train" / "cow" / "notes.txt").write_text("no image")
-    refused(f"{tmp_path}/train/cow: no images in this class folder", name="imagefolder", data_dir=tmp_path)
+    assert_load_fails(f"{tmp_path}/train/cow: no images in this class folder", name="imagefolder", data_dir=tmp_path)
     (tmp_path / "none" / "train").mkdir(parents=True)
-    refused(f"{tmp_path}/none/train: no class folders", name="imagefolder", data_dir=tmp_path / "none")
+    assert_load_fails(f"{tmp_path}/none/train: no class folders", name="imagefolder", data_dir=tmp_path / "none")
 
 
-def test_a_class_that_only_val_has_is_named(tmp_path: Path) -> None:
+def test_class_only_in_the_validation_split_is_rejected(tmp_path: Path) -> None:
     write_images(tmp_path / "train", ("ape", "bee"))
     write_images(tmp_path / "val", ("ape", "cow"))
-    refused(f"{tmp_path}/val/cow: no class 'cow' in {tmp_path}/train", name="imagefolder", data_dir=tmp_path)
+    assert_load_fails(f"{tmp_path}/val/cow: no class 'cow' in {tmp_path}/train", name="imagefolder", data_dir=tmp_path)
 
 
 MODES = ("1", "L", "P", "RGB", "RGBA", "RGBX", "CMYK", "YCbCr", "LAB", "HSV", "LA", "PA", "La", "RGBa", "I", "F")
@@ -354,8 +354,8 @@ MODES_16 = ("I;16", "I;16L", "I;16B", "I;16N")
 
 
 @pytest.mark.parametrize("mode", (*MODES, *MODES_16))
-def test_every_mode_that_pillow_knows_becomes_rgb_with_dark_dark_and_bright_bright(mode: str) -> None:
-    """A picture whose left half is black and whose right half is white stays one."""
+def test_to_rgb_preserves_black_and_white_in_every_pillow_mode(mode: str) -> None:
+    """The black left half stays black and the white right half stays white."""
     half = Image.new("L", (8, 8))
     half.paste(255, (4, 0, 8, 8))
     if mode in MODES_16:
@@ -395,21 +395,21 @@ def test_floats_are_scaled_by_the_range_they_use_and_nan_is_refused(tmp_path: Pa
         read_rgb(tmp_path / "x.tif")
 
 
-def test_one_odd_picture_does_not_set_the_size_of_all(tmp_path: Path) -> None:
+def test_one_tiny_image_does_not_change_the_default_image_size(tmp_path: Path) -> None:
     write_images(tmp_path / "train", ("ape", "bee"), side=100, images=9)
     Image.new("RGB", (8, 8)).save(tmp_path / "train" / "ape" / "0.jpg")
-    said: list[str] = []
-    train = datasets.load("imagefolder", data_dir=tmp_path, validation=False, warn=said.append).train
-    assert train.inputs[0][0].shape == (3, 224, 224) and not said
+    warnings: list[str] = []
+    train = datasets.load("imagefolder", data_dir=tmp_path, validation=False, warn=warnings.append).train
+    assert train.inputs[0][0].shape == (3, 224, 224) and not warnings
 
 
-def test_thumbnails_of_several_sizes_take_the_commonest_and_one_line_says_so(tmp_path: Path) -> None:
+def test_small_images_of_mixed_sizes_use_the_most_common_size_and_warn(tmp_path: Path) -> None:
     write_images(tmp_path / "train", ("ape", "bee"), side=32, images=9)
     Image.new("RGB", (8, 8)).save(tmp_path / "train" / "ape" / "0.jpg")
-    said: list[str] = []
-    train = datasets.load("imagefolder", data_dir=tmp_path, validation=False, warn=said.append).train
+    warnings: list[str] = []
+    train = datasets.load("imagefolder", data_dir=tmp_path, validation=False, warn=warnings.append).train
     assert train.inputs[0][0].shape == (3, 32, 32)
-    assert said == [
+    assert warnings == [
         f"{tmp_path}/train: images of 8 to 32 pixels, most of 32; all are resized to 32, or give --image-size"
     ]
 
@@ -417,7 +417,7 @@ def test_thumbnails_of_several_sizes_take_the_commonest_and_one_line_says_so(tmp
 @pytest.mark.integration
 @pytest.mark.parametrize("content", ["truncated", "empty", "text"])
 @pytest.mark.parametrize("workers", [0, 2])
-def test_a_damaged_jpeg_is_one_line_with_its_name(content: str, workers: int, tmp_path: Path) -> None:
+def test_corrupt_jpeg_gives_a_one_line_error_with_its_path(content: str, workers: int, tmp_path: Path) -> None:
     write_images(tmp_path / "train", ("ape", "bee"))
     bad = tmp_path / "train" / "bee" / "1.jpg"
     bad.write_bytes({"truncated": bad.read_bytes()[:-300], "empty": b"", "text": b"no image"}[content])
@@ -429,7 +429,7 @@ def test_a_damaged_jpeg_is_one_line_with_its_name(content: str, workers: int, tm
     assert str(caught.value).endswith("; replace it or delete it") and "\n" not in str(caught.value)
 
 
-def test_a_file_that_vanished_is_named(tmp_path: Path) -> None:
+def test_deleted_image_is_reported_with_its_path(tmp_path: Path) -> None:
     write_images(tmp_path / "train", ("ape",))
     train = datasets.load("imagefolder", data_dir=tmp_path, validation=False).train
     (tmp_path / "train" / "ape" / "1.jpg").unlink()
@@ -437,9 +437,7 @@ def test_a_file_that_vanished_is_named(tmp_path: Path) -> None:
         train.inputs[1]
 
 
-def test_a_picture_of_too_many_pixels_is_told_so_and_not_called_damaged(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_image_over_the_pixel_limit_is_not_reported_as_corrupt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_images(tmp_path / "train", ("ape",))
     train = datasets.load("imagefolder", data_dir=tmp_path, validation=False).train
     monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 500)  # Pillow refuses twice as many: 32 x 40 are too many
@@ -452,8 +450,8 @@ def rewrite(path: Path, **changes: Any) -> None:
     path.write_bytes(pickle.dumps({key: value for key, value in content.items() if value is not None}))
 
 
-def test_cifar_pickles_may_call_their_parts_by_bytes(tmp_path: Path) -> None:
-    """As Python 3 reads those that were written by Python 2, and writes them again."""
+def test_cifar_pickles_can_have_bytes_keys(tmp_path: Path) -> None:
+    """Keys become bytes when Python 3 loads a Python 2 pickle and saves it again."""
     write_cifar(tmp_path, CIFAR10)
     before = datasets.load("cifar10", data_dir=tmp_path).train.inputs[3][0]
     for file in (tmp_path / CIFAR10.folder).iterdir():
@@ -462,13 +460,13 @@ def test_cifar_pickles_may_call_their_parts_by_bytes(tmp_path: Path) -> None:
     assert torch.equal(datasets.load("cifar10", data_dir=tmp_path).train.inputs[3][0], before)
 
 
-def test_damaged_cifar_files_are_named(tmp_path: Path) -> None:
+def test_corrupt_cifar_files_are_reported_with_their_path(tmp_path: Path) -> None:
     file = tmp_path / CIFAR10.folder / "data_batch_3"
 
     def after(damage: Callable[[], Any], message: str) -> None:
         write_cifar(tmp_path, CIFAR10)
         damage()
-        refused(f"{file}{message}", name="cifar10", data_dir=tmp_path)
+        assert_load_fails(f"{file}{message}", name="cifar10", data_dir=tmp_path)
 
     after(lambda: file.write_bytes(file.read_bytes()[:1000]), ": damaged")
     after(lambda: file.write_bytes(b""), ": damaged")
@@ -483,7 +481,7 @@ def test_damaged_cifar_files_are_named(tmp_path: Path) -> None:
     after(lambda: rewrite(file, labels=[], data=np.zeros((0, 3072), np.uint8)), ": no images")
     write_cifar(tmp_path, CIFAR10)
     file.unlink()
-    refused(f"cifar10: no file {file}", name="cifar10", data_dir=tmp_path)
+    assert_load_fails(f"cifar10: no file {file}", name="cifar10", data_dir=tmp_path)
 
 
 def test_the_cifar_folder_itself_may_be_given(tmp_path: Path) -> None:
@@ -493,13 +491,13 @@ def test_the_cifar_folder_itself_may_be_given(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("option", ["image_size", "samples", "num_classes"])
 def test_options_out_of_range_are_refused(option: str) -> None:
-    refused(f"{option.replace('_', ' ')} is 0; give 1 or more", name="synthetic", **{option: 0})
+    assert_load_fails(f"{option.replace('_', ' ')} is 0; give 1 or more", name="synthetic", **{option: 0})
 
 
 # ---- synthetic ---------------------------------------------------------------------------------------------------
 
 
-def test_synthetic_images_can_be_told_apart_and_validation_shows_the_same_classes() -> None:
+def test_synthetic_classes_are_separable_and_shared_with_validation() -> None:
     splits = datasets.load("synthetic", samples=200, num_classes=4)
     assert splits.val is not None
 
@@ -520,7 +518,7 @@ def test_synthetic_images_can_be_told_apart_and_validation_shows_the_same_classe
 # ---- real data and speed -----------------------------------------------------------------------------------------
 
 
-def test_real_cifar_images_in_folders() -> None:
+def test_real_cifar_images_load_from_class_folders() -> None:
     splits = datasets.load("imagefolder", data_dir=shared_data("cifar10"))
     assert splits.val is not None and splits.train.num_classes == 10
     assert splits.train.size > splits.val.size > 0
@@ -530,7 +528,7 @@ def test_real_cifar_images_in_folders() -> None:
 
 
 @pytest.mark.integration
-def test_real_photographs() -> None:
+def test_real_imagenet_images_load_through_workers() -> None:
     train = datasets.load("imagenet", data_dir=shared_data("imagenet"), warn=lambda line: None, image_size=64).train
     assert train.num_classes is not None and train.num_classes <= train.size
     plan = TrainSampler(size=train.size, batch_size=8)
@@ -540,7 +538,7 @@ def test_real_photographs() -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("workers", [0, 2])
-def test_reading_alone_reports_samples_per_second(workers: int) -> None:
+def test_io_benchmark_reports_samples_per_second(workers: int) -> None:
     lines: list[str] = []
     train = datasets.load("synthetic", samples=30).train
     clock = itertools.count().__next__  # a second between two batches
