@@ -15,7 +15,7 @@
 # make compare      compare synchronisers on this machine; writes out/compare/index.html (several minutes)
 # make references   run shortened README commands of five other systems (half an hour; resumes if interrupted).
 #                   DATA=DIR gives other inputs, REFERENCES='zoo mxnet/top-k' selects commands
-# make bench        run the benchmarks of docs/benchmarks.md
+# make bench        run the main benchmarks (docs/benchmarks.md has all commands)
 # make clean        remove .venv, .venv-floor and caches; keeps runs/, out/ and checkpoints/
 #
 # PYTHON=python3.12   the interpreter for .venv

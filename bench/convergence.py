@@ -187,10 +187,10 @@ def in_bytes(study: Study, results: Results) -> str:
 
 
 def in_rounds(study: Study, results: Results, *, picture: str, measured: str) -> str:
-    """After how many rounds every run has come so far, and where it ends; and a picture in docs/."""
+    """After how many rounds every run has come so far, and where it ends; and a picture in docs/images/."""
     curves = {run.label: results[run.label][0]["curve"] for run in study.runs if results[run.label]}
     if curves:
-        draw_convergence(ROOT / "docs" / picture, curves, title=study.title, measured=measured, lowest=1e-12)
+        draw_convergence(ROOT / "docs" / "images" / picture, curves, title=study.title, measured=measured, lowest=1e-12)
     lines = [
         f"| rounds until | {' | '.join(f'{mark:.0e}' for mark in MARKS)} | last |",
         "|---" * (len(MARKS) + 2) + "|",

@@ -204,7 +204,7 @@ def main() -> None:
     parser.add_argument("--heartbeat", type=float, default=1.0, help="seconds")
     parser.add_argument("--sync", default="--preduce", help="flags of the synchroniser")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--out", type=Path, help="a Markdown file to write as well, as docs/chaos.md")
+    parser.add_argument("--out", type=Path, help="also write the table to this Markdown file")
     options = parser.parse_args()
     wanted = options.only or ["kill", "freeze", "throughput"]
     common = {"step_ms": options.step_ms, "heartbeat_s": options.heartbeat, "sync": options.sync.split()}

@@ -372,7 +372,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--sizes-mb", type=float, nargs="+", help="default: as in the tables of docs/benchmarks.md")
+    parser.add_argument("--sizes-mb", type=float, nargs="+", help="message sizes (default: each part has its own)")
     parser.add_argument("--output", help="also write the table to this file")
     parser.add_argument("--worker", help=argparse.SUPPRESS)
     parser.add_argument("--plain-peer", action="store_true", help=argparse.SUPPRESS)

@@ -1,7 +1,7 @@
-"""Writes the tables that are read off the code into the pages: make tables.
+"""Regenerate the tables in docs/ from the code's registries (`make tables`).
 
-<!-- table models -->        what stands between the two lines is replaced
-| `--model` | what it is |
+<!-- table models -->        everything between the two markers is replaced
+| `--model` | description |
 ...
 <!-- end -->
 """
@@ -57,6 +57,16 @@ def synchronisers_as_markdown() -> str:
     return as_markdown("| `--sync` | algorithm |", SYNCHRONISERS.items())
 
 
+def memory_as_markdown() -> str:
+    """Return the table of each synchroniser's memory, in copies of a stage's weights."""
+    rows = (
+        f"| `{name}` | {' | '.join(f'{copies:g}' for copies in entry.footprint)} |"
+        for name, entry in SYNCHRONISERS.items()
+    )
+    header = "| `--sync` | during forward and backward | at an update | at a sync point |"
+    return "\n".join([header, "|---|---:|---:|---:|", *rows])
+
+
 def compressors_as_markdown() -> str:
     """Return the table of the values of --compressor."""
     return as_markdown("| `--compressor` | what is sent |", COMPRESSORS.items())
@@ -78,6 +88,7 @@ TABLES: Mapping[str, Callable[[], str]] = {
     "chocosgd": networks_as_markdown,
     "compressors": compressors_as_markdown,
     "datasets": datasets_as_markdown,
+    "memory": memory_as_markdown,
     "models": models_as_markdown,
     "options": lambda: flags_as_markdown({"resnet": DATASETS["images"], "bert": DATASETS["tokens"]}),
     "optimisers": optimisers_as_markdown,
@@ -91,10 +102,10 @@ PLACE = re.compile(r"(<!-- table (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
 def with_tables(page: str) -> str:
-    """A page with its tables as the code has them now."""
+    """Return the text of a page with its generated tables brought up to date."""
     return PLACE.sub(lambda found: f"{found[1]}\n{TABLES[found[2]]()}\n\n{found[3]}", page)
 
 
 if __name__ == "__main__":
-    for path in sorted(Path(__file__).resolve().parent.glob("*.md")):
+    for path in sorted(Path(__file__).resolve().parent.rglob("*.md")):
         path.write_text(with_tables(path.read_text(encoding="utf-8")), encoding="utf-8")

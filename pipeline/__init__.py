@@ -1,7 +1,7 @@
 """Pipeline-parallel training on uneven machines: schedules, stages, transports and the loop that drives them.
 
-Importing this package is cheap and imports no torch; take what you need from its rooms (DESIGN.md). For people with a
-loop of their own, `pipeline.get_distributed_optimizer` is imported on first use.
+Importing this package is cheap and imports no torch; DESIGN.md describes its subpackages. For a plain PyTorch
+loop, `pipeline.get_distributed_optimizer` is imported on first use.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""README.md and the pages: links lead somewhere, tables are those of the code, commands have options that there are."""
+"""The manual: links resolve, generated tables are current, and the commands that it shows parse."""
 
 from __future__ import annotations
 
@@ -27,12 +27,31 @@ sys.path.append(str(ROOT / "docs"))
 
 from write_tables import TABLES, with_tables
 
-PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")])
-FENCED = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
+DOCS = ROOT / "docs"
+PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
+FENCED = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 CODE = re.compile(r"^ {4}.*$|`[^`\n]+`", re.MULTILINE)
 LINK = re.compile(r"\]\(([^)\s]+)\)")
-TRAINING = re.compile(r"^ {4}(?:heturun|mpirun|torchrun|srun) .*?train_(resnet|bert)\.py([^|\n]*)", re.MULTILINE)
+TRAINING = re.compile(  # the script's options end at a pipe or a redirection
+    r"^(?:\$ )?(?:\w+=\S* )*(?:heturun|mpirun|torchrun|srun|python3?) .*?train_(resnet|bert)\.py([^|>;&\n]*)",
+    re.MULTILINE,
+)
 PARSERS = {"resnet": parse_resnet, "bert": parse_bert}
+
+
+def page_id(page: Path) -> str:
+    return str(page.relative_to(ROOT))
+
+
+def code_lines(page: str) -> str:
+    """Return the lines of fenced and indented code blocks, unindented and with continuation lines joined."""
+    lines, fenced = [], False
+    for line in page.replace("\\\n", " ").splitlines():
+        if line.lstrip().startswith("```"):
+            fenced = not fenced
+        elif fenced or line.startswith("    "):
+            lines.append(line.strip())
+    return "\n".join(lines)
 
 
 def anchors(page: str) -> set[str]:
@@ -43,13 +62,17 @@ def anchors(page: str) -> set[str]:
 
 
 def links(page: Path) -> list[str]:
-    """Those of a page that lead to a place in this project."""
+    """Return the links of a page that point into this repository."""
     prose = CODE.sub("", FENCED.sub("", page.read_text()))
     return [link for link in LINK.findall(prose) if not re.match(r"\w+:", link)]
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_links_lead_to_files_and_headings_that_are_there(page: Path) -> None:
+def linked_files(page: Path) -> set[Path]:
+    return {(page.parent / link.partition("#")[0]).resolve() for link in links(page)}
+
+
+@pytest.mark.parametrize("page", PAGES, ids=page_id)
+def test_links_lead_to_existing_files_and_headings(page: Path) -> None:
     for link in links(page):
         file, _, anchor = link.partition("#")
         to = page.parent / file if file else page
@@ -57,28 +80,47 @@ def test_links_lead_to_files_and_headings_that_are_there(page: Path) -> None:
         assert not anchor or anchor in anchors(to.read_text()), f"{link}: no such heading"
 
 
-def test_readme_is_short_and_leads_to_every_page() -> None:
+def test_readme_is_short_and_links_to_the_index() -> None:
     assert len((ROOT / "README.md").read_text().splitlines()) <= 250, "what is for look-up belongs in docs/"
-    assert {f"docs/{page.name}" for page in PAGES if page.parent != ROOT} <= set(links(ROOT / "README.md"))
+    assert DOCS / "README.md" in linked_files(ROOT / "README.md")
+
+
+def test_the_index_links_to_every_page() -> None:
+    index = DOCS / "README.md"
+    assert set(DOCS.rglob("*.md")) - linked_files(index) <= {index}
+
+
+def test_every_picture_is_used() -> None:
+    assert set(DOCS.rglob("*.png")) <= {file for page in PAGES for file in linked_files(page)}
 
 
 def test_tables_are_those_of_the_code() -> None:
     shown: set[str] = set()
     for page in PAGES:
         text = page.read_text()
-        assert with_tables(text) == text, f"{page.name} is not as the code has it; `make tables` writes it"
+        assert with_tables(text) == text, f"{page_id(page)} is out of date; run `make tables`"
         shown |= set(re.findall(r"<!-- table (\w+) -->", text))
     assert shown == set(TABLES)
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_commands_have_options_that_there_are(page: Path) -> None:
-    for task, options in TRAINING.findall(page.read_text().replace("\\\n", " ")):
+def test_commands_are_found_in_fenced_and_indented_blocks_only() -> None:
+    page = (
+        "heturun starts train_resnet.py --prose\n\n"
+        "```sh\nheturun -w 2 python3 train_resnet.py \\\n  --fenced > job.sh\n```\n\n"
+        "    python3 train_bert.py --indented | less\n"
+    )
+    found = [(task, options.split()) for task, options in TRAINING.findall(code_lines(page))]
+    assert found == [("resnet", ["--fenced"]), ("bert", ["--indented"])]
+
+
+@pytest.mark.parametrize("page", PAGES, ids=page_id)
+def test_training_commands_parse(page: Path) -> None:
+    for task, options in TRAINING.findall(code_lines(page.read_text())):
         words = shlex.split(options, comments=True)
-        PARSERS[task]([word for word in words if word != "..."])
+        PARSERS[task]([word for word in words if word not in ("...", "--help")])
 
 
-SAID_OTHERWISE = {  # where data and results are, who runs where, and what is printed
+NOT_COMPARED = {  # where data and results are, who runs where, and what is printed
     "data", "placement", "workers", "seed", "top_k", "runs", "out", "metrics", "checkpoint", "keep", "trace_steps",
     "disp_batches", "kvstore",
 }  # fmt: skip
@@ -103,18 +145,20 @@ def of_vision(words: list[str]) -> Settings:
         ("train_imagenet.py", lambda words: mxnet.translate(mxnet_parse(words), cores=4).settings),
     ],
 )
-def test_a_command_of_another_system_is_the_same_in_our_words(
+def test_a_command_of_another_system_has_the_settings_of_its_translation(
     script: str, translated: Callable[[list[str]], Settings]
 ) -> None:
-    """The first one with this script on the page, and the next one that trains with ours."""
-    page = (ROOT / "docs" / "coming-from.md").read_text().replace("\\\n", " ")
-    theirs = re.search(rf"^    .*?{re.escape(script)}([^\n]*)", page, re.MULTILINE)
+    """Compare the page's first command with this script and the next one with train_resnet.py."""
+    page = code_lines((DOCS / "migration" / "other-systems.md").read_text())
+    theirs = re.search(rf"^.*?{re.escape(script)}([^\n]*)", page, re.MULTILINE)
     assert theirs is not None
     ours = TRAINING.search(page, theirs.end())
     assert ours is not None
 
     def of(settings: Settings) -> dict[str, object]:
         settings = replace(settings, lr_factor=settings.lr_factor or 0.1)
-        return {name: value for name, value in settings.to_values().items() if name not in SAID_OTHERWISE}
+        return {name: value for name, value in settings.to_values().items() if name not in NOT_COMPARED}
 
-    assert of(translated(shlex.split(theirs[1], comments=True))) == of(parse_resnet(shlex.split(ours[2])))
+    assert of(translated(shlex.split(theirs[1], comments=True))) == of(
+        parse_resnet(shlex.split(ours[2], comments=True))
+    )
