@@ -206,7 +206,7 @@ def _warn_of_unread_samples(settings: Settings, size: int, total: int) -> None:
 
 def _check_batch_sizes(settings: Settings, task: Task, *, pipelines: int) -> None:
     settings.global_batch_size(pipelines)
-    own_data = settings.partition_data != "random" or task.order is not None or getattr(task.train, "places", 0)
+    own_data = settings.partition_data != "random" or task.order is not None or getattr(task.train, "places", False)
     if settings.unequal_batches and own_data:
         raise UserError(
             f"--batch-size {settings.batch_size_text}: every pipeline has an equal part of the data to itself here "
