@@ -353,10 +353,10 @@ def test_feed_works_with_shared_memory_smaller_than_a_microbatch() -> None:
 KILL_A_WORKER = """
 import multiprocessing, os, signal, sys
 from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import Plan
+from pipeline.data.sampler import TrainSampler
 from tests.unit.data.test_loader import Numbers
 if __name__ == "__main__":
-    feed = MicrobatchFeed(Numbers(100), Plan(size=100, batch_size=2), workers=2)
+    feed = MicrobatchFeed(Numbers(100), TrainSampler(size=100, batch_size=2), workers=2)
     reading = iter(feed)
     next(reading)
     if "locked" in sys.argv[-1]:  # what a worker holds for a moment before each of its batches, and may die with
