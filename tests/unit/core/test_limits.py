@@ -112,7 +112,7 @@ def test_huge_value_is_abbreviated_in_error_messages(capsys):
 
 
 def test_the_docs_state_every_limit():
-    page = (Path(__file__).parents[3] / "docs" / "limits.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "limits.md").read_text()
     for field, limit in limits.OPTION_LIMITS.items():
         assert f"| `--{field.replace('_', '-')}` | {limit:,} |" in page
     for name, limit in vars(limits).items():
