@@ -1,4 +1,4 @@
-"""--compress-together: several parameters as one, for every synchroniser that compresses them one by one."""
+"""--compress-together: bucketing of parameters, for the synchronisers that otherwise compress each separately."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from tests.helpers.threaded_jobs import train_here
 from tests.integration.test_jobs import final
 
 PARTS = (Part("weight", Size((2, 3)), 0), Part("bias", Size((3,)), 16))
-PLACES = [0, 1, 2, 3, 4, 5, 16, 17, 18]
+PARAMETER_INDICES = [0, 1, 2, 3, 4, 5, 16, 17, 18]
 COMPRESSORS = {"dgc": "top-k:0.1", "ecd_psgd": "qsgd:8"}
 
 
-def test_a_bucket_is_its_parameters_and_nothing_that_lies_between_them() -> None:
+def test_bucket_excludes_padding_between_parameters() -> None:
     numbers, x = torch.arange(9.0) - 3, torch.zeros(32)
-    x[PLACES] = numbers
+    x[PARAMETER_INDICES] = numbers
     padded, dense = (
         ErrorFeedbackCodec(ScaledSign(), x, buckets(PARTS, least=99)),
         ErrorFeedbackCodec(ScaledSign(), numbers),
@@ -37,10 +37,10 @@ def test_a_bucket_is_its_parameters_and_nothing_that_lies_between_them() -> None
         assert all(map(torch.equal, sent, wanted))
         for wide, narrow in ((padded.decode(sent, x), dense.decode(wanted, numbers)), (padded.error(), dense.error())):
             assert wide is not None and narrow is not None
-            assert torch.equal(wide[PLACES], narrow) and wide.count_nonzero() == narrow.count_nonzero()
+            assert torch.equal(wide[PARAMETER_INDICES], narrow) and wide.count_nonzero() == narrow.count_nonzero()
 
 
-def test_what_is_not_finite_in_a_bucket_is_named_by_its_parameter() -> None:
+def test_non_finite_value_in_a_bucket_is_reported_by_parameter_name() -> None:
     x = torch.zeros(32)
     x[17] = torch.nan
     with pytest.raises(UserError, match=r"^1 of 3 elements of bias's"):
@@ -54,25 +54,25 @@ def test_what_is_not_finite_in_a_bucket_is_named_by_its_parameter() -> None:
         for name in BUCKETING
     ],
 )
-def test_a_run_in_buckets_is_another_one_and_is_gone_on_with_bit_for_bit(tmp_path: Path, name: str) -> None:
+def test_bucketing_changes_the_result_and_resumes_bitwise(tmp_path: Path, name: str) -> None:
     options: dict[str, Any] = {"sync": name, "compressor": COMPRESSORS.get(name), "task": {"train_size": 160}}
     options |= {"pipelines": 2, "epochs": 1, "validate_every": 0, "checkpoint_every": 5}
 
-    def ended(run: str, **more: Any) -> list[torch.Tensor]:
+    def final_state(run: str, **more: Any) -> list[torch.Tensor]:
         train_here(tmp_path / run, checkpoint=str(tmp_path / run / "ck"), **options, **more)
         return [tensor for _, tensor in sorted(final(tmp_path / run / "ck").items())]
 
-    whole, middle = ended("whole", compress_together=10_000), str(tmp_path / "whole" / "ck" / "step-00000005")
-    assert all(map(torch.equal, whole, ended("resumed", compress_together=10_000, resume=middle)))
-    assert not all(map(torch.equal, whole, ended("apart", resume=middle)))
+    whole, middle = final_state("whole", compress_together=10_000), str(tmp_path / "whole" / "ck" / "step-00000005")
+    assert all(map(torch.equal, whole, final_state("resumed", compress_together=10_000, resume=middle)))
+    assert not all(map(torch.equal, whole, final_state("apart", resume=middle)))
 
 
 @pytest.mark.parametrize("name", [name for name in SYNCHRONISERS if name not in BUCKETING])
-def test_all_others_refuse_it(name: str) -> None:
+def test_synchronisers_without_bucketing_reject_the_flag(name: str) -> None:
     with pytest.raises(UserError, match=r"^--compress-together needs --sync ef_sgd\|ef21\|\S+$"):
         Settings(sync=name, compress_together=100)
 
 
-def test_a_bucket_has_no_rank() -> None:
+def test_bucketing_rejects_low_rank_compression() -> None:
     with pytest.raises(UserError, match="no rows and columns; leave one of them out"):
         Settings(sync="ef_sgd", compressor="low-rank:2", compress_together=100)

@@ -1,4 +1,4 @@
-"""Compressors: what they send is as small as they say, and whoever decodes it has the same bits."""
+"""Per-parameter compression and error-feedback SGD, from single vectors to whole jobs."""
 
 from __future__ import annotations
 
@@ -72,10 +72,10 @@ def nbytes(payload: Payload) -> int:
     return sum(tensor.nbytes for tensor in payload)
 
 
-# what they make of a vector
+# encoding and decoding
 
 
-def test_what_comes_back() -> None:
+def test_round_trip_gives_known_values() -> None:
     x = torch.tensor([3.0, -1.0, 0.0, -4.0, 2.0, 0.0, 1.0, 1.0, 6.0])
     expected = {
         "none": x.tolist(),
@@ -86,21 +86,21 @@ def test_what_comes_back() -> None:
     assert {name: round_trip(named(name), x)[1].tolist() for name in expected} == expected
 
 
-@pytest.mark.parametrize("name", [name for name in BIASED if name != "qsgd-biased"])  # which does so on average
+@pytest.mark.parametrize("name", [name for name in BIASED if name != "qsgd-biased"])  # contractive only on average
 @given(size=st.integers(0, 300), seed=st.integers(0, 99))
 @budget(deadline=None, max_examples=30)
-def test_a_compressor_never_takes_away_from_x_more_than_there_is(name: str, size: int, seed: int) -> None:
-    """|C(x) - x|^2 <= |x|^2, without which an error memory would grow for ever."""
+def test_biased_compressors_are_contractive(name: str, size: int, seed: int) -> None:
+    """|C(x) - x|^2 <= |x|^2; otherwise the error-feedback residual would grow without bound."""
     x = vector(size, seed)
     before = x.clone()
-    came = round_trip(named(name), x)[1]
-    assert torch.equal(x, before) and came.shape == x.shape and came.dtype == x.dtype
-    assert float((came - x).square().sum()) <= float(x.square().sum()) * (1 + 1e-5)
+    result = round_trip(named(name), x)[1]
+    assert torch.equal(x, before) and result.shape == x.shape and result.dtype == x.dtype
+    assert float((result - x).square().sum()) <= float(x.square().sum()) * (1 + 1e-5)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
 @pytest.mark.parametrize("name", NAMES)
-def test_a_receiver_has_the_bits_of_the_sender(name: str, dtype: torch.dtype) -> None:
+def test_receiver_and_sender_decode_the_same_bits(name: str, dtype: torch.dtype) -> None:
     parts = (
         Part("a", Size((5, 7)), 0),
         Part("none", Size((0,)), 48),
@@ -120,7 +120,7 @@ def test_a_receiver_has_the_bits_of_the_sender(name: str, dtype: torch.dtype) ->
     assert not sender.decode(payload, x)[35:48].any(), "between parameters is nothing"
 
 
-def test_every_parameter_has_a_scale_of_its_own_and_few_bytes_are_added() -> None:
+def test_each_parameter_has_its_own_scale_in_one_packed_payload() -> None:
     parts = tuple(Part(str(i), Size((8,)), 16 * i) for i in range(100))
     x = torch.cat([torch.full((16,), float(i)) for i in range(100)])
     coder = PerParameterCodec(named("sign"), x, parts)
@@ -129,7 +129,7 @@ def test_every_parameter_has_a_scale_of_its_own_and_few_bytes_are_added() -> Non
     assert coder.decode(payload, x)[::16].tolist() == list(range(100))
 
 
-def test_a_gradient_that_is_not_finite_is_refused_with_its_parameter() -> None:
+def test_non_finite_gradient_is_reported_by_parameter_name() -> None:
     parts = (Part("conv.weight", Size((2, 2)), 0), Part("conv.bias", Size((2,)), 4))
     coder = PerParameterCodec(named("sign"), torch.zeros(6), parts)
     for bad in float("nan"), float("inf"):
@@ -138,7 +138,7 @@ def test_a_gradient_that_is_not_finite_is_refused_with_its_parameter() -> None:
     assert coder.encode(torch.full((6,), 3e38)), "large numbers are finite, whatever their sum"
 
 
-# by name
+# lookup by name
 
 
 @pytest.mark.parametrize(
@@ -154,12 +154,12 @@ def test_a_gradient_that_is_not_finite_is_refused_with_its_parameter() -> None:
         ({"sync": "ef_sgd", "compressor": "top-k:nan"}, "--compressor top-k:nan: expected the fraction to send"),
     ],
 )
-def test_a_mistake_is_one_line(options: dict[str, str], words: str) -> None:
+def test_invalid_compressor_option_raises_user_error(options: dict[str, str], words: str) -> None:
     with pytest.raises(UserError, match=f"^{words.replace('?', '[?]')}"):
         make_synchroniser(Settings(**options))  # type: ignore[arg-type]
 
 
-def test_a_compressor_of_ones_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_custom_compressor_is_loaded_from_a_file_and_validated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("mine.py").write_text(
         "from pipeline.sync.compression.cast import BFloat16 as Mine\ndef nothing(): return {}\n"
@@ -173,8 +173,8 @@ def test_a_compressor_of_ones_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 # error feedback
 
 
-def paper(start: np.ndarray[Any, Any], gradients: Any, steps: int, rate: float) -> np.ndarray[Any, Any]:
-    """Algorithm 2 with the scaled sign, each worker with an error of its own: p = rate g + e; e = p - C(p)."""
+def reference_ef_sgd(start: np.ndarray[Any, Any], gradients: Any, steps: int, rate: float) -> np.ndarray[Any, Any]:
+    """EF-SGD, algorithm 2, with scaled sign and a residual e per worker: p = lr g + e; e = p - C(p)."""
     x, errors = start.copy(), np.zeros((3, len(start)))
     for step in range(1, steps + 1):
         p = rate * np.stack([gradients(worker, x, step) for worker in range(3)]) + errors
@@ -183,10 +183,10 @@ def paper(start: np.ndarray[Any, Any], gradients: Any, steps: int, rate: float) 
     return x
 
 
-def test_error_feedback_is_the_papers_recurrence() -> None:
+def test_error_feedback_matches_the_reference() -> None:
     def gradient(worker: int, x: Any, step: int) -> Any:
-        chance = np.random.default_rng((worker, step))
-        a, b = chance.standard_normal((8, 6)), chance.standard_normal(8)
+        rng = np.random.default_rng((worker, step))
+        a, b = rng.standard_normal((8, 6)), rng.standard_normal(8)
         return a.T @ (a @ x - b) / 8
 
     start, rate = np.linspace(-1, 1, 6), 0.05
@@ -198,26 +198,26 @@ def test_error_feedback_is_the_papers_recurrence() -> None:
         combined = replicas.combine(syncs, gradients, step)
         assert all(torch.equal(each, combined[0]) for each in combined)
         x = x - rate * combined[0]
-    expected = torch.from_numpy(paper(start, gradient, 50, rate))
+    expected = torch.from_numpy(reference_ef_sgd(start, gradient, 50, rate))
     torch.testing.assert_close(x, expected, rtol=0, atol=1e-6)  # scales travel as float32
     assert float((x - torch.from_numpy(start)).norm()) > 0.1
 
 
 @pytest.mark.parametrize("name", BIASED)
-def test_what_is_left_out_comes_later(name: str) -> None:
-    """All that was combined, and the mean of the memories, is the sum of the mean gradients."""
+def test_error_feedback_conserves_the_gradient_sum(name: str) -> None:
+    """The applied gradients plus the mean residual equal the sum of the mean gradients."""
     syncs, replicas = [EfSgd(named(name)) for _ in range(3)], Replicas([torch.zeros(40)] * 3)
     given, used = torch.zeros(40), torch.zeros(40)
     for step in range(1, 20):
         gradients = [vector(40, worker, step) for worker in range(3)]
         given += torch.stack(gradients).mean(0)
         used += replicas.combine(syncs, gradients, step)[0]
-    memories = torch.stack([sync.state()[ERROR] for sync in syncs]).mean(0)
-    torch.testing.assert_close(used + memories, given, rtol=0, atol=1e-4)
+    residuals = torch.stack([sync.state()[ERROR] for sync in syncs]).mean(0)
+    torch.testing.assert_close(used + residuals, given, rtol=0, atol=1e-4)
 
 
-def test_what_is_right_on_average_has_no_memory() -> None:
-    """QSGD: what chance has added once is not taken away later."""
+def test_unbiased_compressor_keeps_no_residual() -> None:
+    """QSGD's rounding noise averages out without error feedback."""
     syncs, replicas = [EfSgd(named("qsgd:4"), seed=5) for _ in range(2)], Replicas([torch.zeros(40)] * 2)
     gradient, total = vector(40, 1), torch.zeros(40)
     for step in range(1, 401):
@@ -228,18 +228,18 @@ def test_what_is_right_on_average_has_no_memory() -> None:
     torch.testing.assert_close(total / 400, gradient, rtol=0, atol=0.2)
 
 
-def test_parameters_that_are_compressed_together_share_a_size() -> None:
+def test_bucketed_parameters_share_a_scale() -> None:
     parts = tuple(Part(str(i), Size((8,)), 8 * i) for i in range(10))
     for together, sizes in ((0, 10), (20, 4), (1000, 1)):
         sync = make_synchroniser(Settings(sync="ef_sgd", compress_together=together))
         sync.begin(torch.zeros(80), parts)
-        talk = sync.combine(vector(80), 1, Group(0, (0, 1)))
-        next(talk)
-        request = talk.send(ReplicaContext(0, 0, (0, 1)))
+        generator = sync.combine(vector(80), 1, Group(0, (0, 1)))
+        next(generator)
+        request = generator.send(ReplicaContext(0, 0, (0, 1)))
         assert isinstance(request, Exchange) and request.payloads[1][1].numel() == sizes
 
 
-def test_a_lost_member_leaves_the_others_with_their_own_gradients_and_memories() -> None:
+def test_lost_peer_leaves_local_gradients_and_residuals_unchanged() -> None:
     syncs, replicas = [EfSgd(named("sign")) for _ in range(3)], Replicas([torch.zeros(9)] * 3)
     gradients = [vector(9, worker) for worker in range(3)]
     replicas.combine(syncs, gradients, 1)
@@ -249,29 +249,29 @@ def test_a_lost_member_leaves_the_others_with_their_own_gradients_and_memories()
     assert all(torch.equal(sync.state()[ERROR], old) for sync, old in zip(syncs, before, strict=True))
 
 
-def test_whoever_is_alone_sends_nothing_and_leaves_nothing_out() -> None:
+def test_single_replica_applies_gradient_and_residual_uncompressed() -> None:
     sync = EfSgd(named("sign"))
     sync.load_state({ERROR: torch.tensor([1.0, 2.0])})
     assert Replicas([torch.zeros(2)]).combine([sync], [torch.tensor([0.5, 0.5])], 1)[0].tolist() == [1.5, 2.5]
     assert not sync.state()
 
 
-# in a stage
+# reducing a stage's gradients
 
 
 def channels_last() -> Stage:
-    """ResNet-20, whose kernels do not lie in memory as their shapes are written."""
+    """Build ResNet-20 with channels-last kernels, which are not contiguous in memory."""
     sgd, options = make_optimizer("sgd", learning_rate=0.1), StageOptions(channels_last=True)
     model = make_model("resnet20", num_classes=5)
     return make_stage(model, (len(model.blocks),), 0, sgd, seed=0, criterion=None, options=options)
 
 
 @pytest.mark.parametrize("make", [stage_of, channels_last])
-def test_gradients_lie_as_the_weights_do(make: Callable[[], Stage]) -> None:
-    """Parameters are padded: a synchroniser that was told where they lie finds their gradients there.
+def test_reduced_gradients_have_the_layout_of_the_weights(make: Callable[[], Stage]) -> None:
+    """Gradients must have the padding and strides of their weights.
 
-    And fused optimisers go over the memory of both side by side, whatever the strides are: with others than its weight
-    a gradient moves the wrong numbers, and the training goes on, badly.
+    The synchroniser finds gradients at the parameters' offsets. Fused optimisers ignore strides, so a gradient with
+    another layout would silently update the wrong elements.
     """
     stage = make()
     vector, seen = StageVector(stage), []
@@ -287,15 +287,15 @@ def test_gradients_lie_as_the_weights_do(make: Callable[[], Stage]) -> None:
     SynchroniserReducer(stage.weights, vector, Doubled(), comm_context(Room(1), 0), NoMixer()).finish()
     first, *others = stage.weights.gradients
     assert first is not None and not first.any()
-    for (name, given_), came in zip(list(own.items())[1:], others, strict=True):
-        assert came is not None and torch.equal(came, given_ * 2)
-        assert came.stride() == stage.weights.value(name).stride()
+    for (name, given_), result in zip(list(own.items())[1:], others, strict=True):
+        assert result is not None and torch.equal(result, given_ * 2)
+        assert result.stride() == stage.weights.value(name).stride()
         assert torch.equal(vector.parameters(seen[0])[name], given_)
 
 
 @pytest.mark.parametrize("error", [GroupBroken(1), Fenced("silent")])
-def test_who_loses_the_others_goes_on_with_normalisers_and_gradients_of_its_own(error: Exception) -> None:
-    """The other stages of its pipeline wait for what it computes."""
+def test_reducer_falls_back_to_local_counts_and_gradients_when_the_group_fails(error: Exception) -> None:
+    """The step must finish, because the other stages of the pipeline wait for this one."""
     stage, counts = stage_of(), (torch.tensor(3.0), torch.tensor(5.0))
     own = [vector_like(slot.shape, i) for i, slot in enumerate(stage.weights.slots)]
     stage.weights.gradients[:] = own
@@ -307,25 +307,25 @@ def test_who_loses_the_others_goes_on_with_normalisers_and_gradients_of_its_own(
     assert all(map(torch.equal, stage.weights.gradients, own))  # type: ignore[arg-type]
 
 
-def test_one_that_resumes_keeps_its_memory_and_hears_of_the_parameters() -> None:
+def test_begin_anew_keeps_the_residual_and_sets_the_parameter_layout() -> None:
     stage, sync = stage_of(), EfSgd(named("sign"))
     vector = StageVector(stage)
     sync.load_state({ERROR: vector.read()})
     begin_anew(sync, vector.flat_weights(), vector.parts, ReplicaContext(0, 0, (0, 1)))
     assert torch.equal(sync.state()[ERROR], vector.read())
-    talk = sync.combine(vector.read(), 1, Group(0, (0, 1)))
-    assert isinstance(next(talk), Locate)
-    request = talk.send(ReplicaContext(0, 0, (0, 1)))
+    generator = sync.combine(vector.read(), 1, Group(0, (0, 1)))
+    assert isinstance(next(generator), Locate)
+    request = generator.send(ReplicaContext(0, 0, (0, 1)))
     assert isinstance(request, Exchange)
     assert request.payloads[1][1].numel() == len(stage.weights.slots), "a scale for each"
 
 
-# a job
+# jobs
 
 
 @pytest.mark.integration
 @thorough
-def test_a_job_outlives_a_pipeline_that_is_killed_and_comes_back(tmp_path: Path) -> None:
+def test_job_survives_a_killed_and_restarted_pipeline(tmp_path: Path) -> None:
     with tiny_job(tmp_path, stages=2, pipelines=2, restarts=1, epoch_s=10.0, sync="ef_sgd") as job:
         job.wait_for_updates(5, within_s=120)
         killed = job.kill(1, stage=1)
@@ -336,14 +336,14 @@ def test_a_job_outlives_a_pipeline_that_is_killed_and_comes_back(tmp_path: Path)
 
 
 @pytest.mark.integration
-def test_replicas_of_a_job_stay_equal_send_less_and_go_on_from_a_checkpoint(tmp_path: Path) -> None:
+def test_job_keeps_replicas_equal_sends_fewer_bytes_and_resumes(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 160}, "batch_size": 4, "sync": "ef_sgd", "consensus_every": 1}
     options |= {"launcher": "threads", "pipeline": "dp", "microbatches": None}
     kept = {"compressor": "sign", "checkpoint": str(tmp_path / "kept")}
     heturun(tmp_path / "whole", "local_1x2", compressor="none", epochs=1, **options)
     heturun(tmp_path / "small", "local_1x2", epochs=1, **kept, **options)
-    said = heturun(tmp_path / "resumed", "local_1x2", epochs=2, resume="", **kept, **options)
-    (resumed,) = (line for line in said.splitlines() if ", with weights" in line)
+    output = heturun(tmp_path / "resumed", "local_1x2", epochs=2, resume="", **kept, **options)
+    (resumed,) = (line for line in output.splitlines() if ", with weights" in line)
     assert resumed.endswith("the synchroniser's error_memory"), "all is taken"
     mixing = {name: summary(tmp_path / name)["ranks"][0]["mixing"] for name in ("whole", "small", "resumed")}
     assert [each["groups_of_2"] for each in mixing.values()] == [20, 20, 20]

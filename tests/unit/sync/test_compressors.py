@@ -1,4 +1,4 @@
-"""Every compressor against its definition: sizes, means, how much it leaves out, and numbers that break such things."""
+"""Every compressor against its definition: payload size, bias, compression error and extreme inputs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.protocol import Part
 
 NAMES = (*COMPRESSORS, "qsgd:2", "qsgd:3", "qsgd:12", "qsgd:17", "top-k:0.3", "random-k:0.3")
-LONG = PIECE + 1003  # numbers: more than are worked on at once
+LONG = PIECE + 1003  # elements: more than one chunk
 
 
 def named(name: str) -> Compressor:
@@ -45,8 +45,8 @@ def nbytes(payload: Payload) -> int:
     return sum(tensor.nbytes for tensor in payload)
 
 
-def many(compressor: Compressor, x: Tensor, times: int) -> Tensor:
-    """C(x) again and again, (times, n) float64, each with the memory that the one before left."""
+def repeated_round_trips(compressor: Compressor, x: Tensor, times: int) -> Tensor:
+    """Return repeated draws of C(x) as (times, n) float64, carrying the compressor's state between them."""
     memory, found = compressor.init(x, 7), []
     for _ in range(times):
         payload, memory = compressor.encode(x, memory)
@@ -54,7 +54,7 @@ def many(compressor: Compressor, x: Tensor, times: int) -> Tensor:
     return torch.stack(found)
 
 
-# --- sizes
+# --- payload sizes
 
 
 @pytest.mark.parametrize("size", [1, 255, 257, 1000, 1001, LONG])
@@ -81,13 +81,13 @@ def many(compressor: Compressor, x: Tensor, times: int) -> Tensor:
         "onebit": lambda n: 8 + ceil(n / 8),
     }.items(),
 )
-def test_a_payload_has_the_bytes_of_the_theory(name: str, expected: object, size: int) -> None:
+def test_payload_has_the_theoretical_size(name: str, expected: object, size: int) -> None:
     assert callable(expected)
     assert nbytes(round_trip(named(name), vector(size))[0]) == expected(size)
 
 
 def resnet20() -> tuple[Part, ...]:
-    """The parameters of CIFAR's ResNet-20 with convolutions in its shortcuts, end to end."""
+    """Return the unpadded parameter layout of CIFAR's ResNet-20 with convolutional shortcuts."""
     shapes: list[tuple[int, ...]] = [(16, 3, 3, 3), (16,), (16,)]
     for width, before in ((16, 16), (32, 16), (64, 32)):
         for block in range(3):
@@ -102,18 +102,18 @@ def resnet20() -> tuple[Part, ...]:
 
 
 def test_resnet20_under_sign_sends_34320_bytes() -> None:
-    """As ChocoSGD does: a bit for each of 272,474 numbers, and a size for each of 65 parameters."""
+    """As in ChocoSGD: one bit for each of 272,474 elements and one scale for each of 65 parameters."""
     parts = resnet20()
     x = vector(parts[-1].start + 10)
     assert (len(x), len(parts)) == (272_474, 65)
     assert nbytes(PerParameterCodec(named("sign"), x, parts).encode(x)) == 34_320
 
 
-def test_a_matrix_of_low_rank_sends_its_factors() -> None:
+def test_low_rank_sends_factors_only_if_they_are_smaller() -> None:
     payload, _ = round_trip_of_matrix("low-rank:2", vector(600).view(20, 30))
     assert [tensor.shape for tensor in payload] == [(20, 2), (30, 2)]
-    payload, came = round_trip_of_matrix("low-rank:13", vector(600).view(20, 30))
-    assert nbytes(payload) == 2400 and torch.equal(came, vector(600)), "it would not become smaller"
+    payload, decoded = round_trip_of_matrix("low-rank:13", vector(600).view(20, 30))
+    assert nbytes(payload) == 2400 and torch.equal(decoded, vector(600)), "it would not become smaller"
 
 
 def round_trip_of_matrix(name: str, m: Tensor) -> tuple[Payload, Tensor]:
@@ -122,22 +122,22 @@ def round_trip_of_matrix(name: str, m: Tensor) -> tuple[Payload, Tensor]:
     return payload, compressor.decode(payload, m.flatten())
 
 
-# --- what comes back
+# --- decoded values
 
 
 @pytest.mark.parametrize("size", [0, 1, 9, 1001, LONG])
 @pytest.mark.parametrize("name", NAMES)
-def test_x_is_not_written_and_the_payload_does_not_lie_in_it(name: str, size: int) -> None:
+def test_input_is_neither_modified_nor_aliased_by_the_payload(name: str, size: int) -> None:
     x = vector(size)
     before = x.clone()
-    payload, came = round_trip(named(name), x)
-    assert torch.equal(x, before) and came.shape == x.shape and came.dtype == x.dtype
+    payload, decoded = round_trip(named(name), x)
+    assert torch.equal(x, before) and decoded.shape == x.shape and decoded.dtype == x.dtype
     x.zero_()
-    assert torch.equal(named(name).decode(payload, x), came)
+    assert torch.equal(named(name).decode(payload, x), decoded)
 
 
-def test_definitions() -> None:
-    """The deterministic ones in one line each, on more numbers than are worked on at once."""
+def test_deterministic_compressors_match_their_definitions() -> None:
+    """The input spans more than one chunk."""
     x = vector(LONG)
     size, positive = x.abs().double().mean().float(), x >= 0
     large = x.abs() >= 0.7 * size
@@ -159,54 +159,56 @@ def test_definitions() -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_nothing_but_zeros_stays_so(name: str) -> None:
-    payload, came = round_trip(named(name), torch.zeros(1000))
-    assert not came.any() and all(tensor.isfinite().all() for tensor in payload)
+def test_zeros_decode_to_zeros(name: str) -> None:
+    payload, decoded = round_trip(named(name), torch.zeros(1000))
+    assert not decoded.any() and all(tensor.isfinite().all() for tensor in payload)
 
 
 @pytest.mark.parametrize("largest", [1e-45, 1e-39, 1e-30, 1e19, 3e38])
 @pytest.mark.parametrize("name", [name for name in NAMES if "unbiased" not in name])
-def test_the_smallest_and_the_largest_numbers_stay_finite(name: str, largest: float) -> None:
-    """Squares and sums of them are 0 or infinite in float32."""
+def test_extreme_magnitudes_stay_finite(name: str, largest: float) -> None:
+    """Their squares and sums underflow or overflow in float32."""
     x = vector(1000).clamp(-1, 1) * largest
-    came = round_trip(named(name), x)[1]
-    assert came.isfinite().all()
+    decoded = round_trip(named(name), x)[1]
+    assert decoded.isfinite().all()
     if named(name).biased:
-        assert (came.double() - x).norm() <= x.double().norm() * (1 + 1e-5) + 1e-36, "of denormals as good as nothing"
+        assert (decoded.double() - x).norm() <= x.double().norm() * (1 + 1e-5) + 1e-36, (
+            "of denormals as good as nothing"
+        )
 
 
-def test_places_beyond_2_to_the_24_are_exact() -> None:
-    """float32 has no odd numbers there, and the reference sends places as float32."""
+def test_indices_beyond_2_to_the_24_are_exact() -> None:
+    """ChocoSGD sends indices as float32, which cannot represent odd integers above 2^24."""
     x = torch.zeros((1 << 24) + 9)
     places = [(1 << 24) + 1, (1 << 24) + 3, 5]
     x[places] = torch.tensor([3.0, -2.0, 1.0])
     for part in (3 / len(x), 0.001):
-        came = round_trip(named(f"top-k:{part}"), x)[1]
-        assert torch.equal(came, x)
-    payload, came = round_trip(named("random-k:0.001"), torch.arange(len(x), dtype=torch.float64))
-    found = came.nonzero().view(-1)
-    assert len(payload[0]) - 1 <= len(found) <= len(payload[0]) and torch.equal(came[found].long(), found)
+        decoded = round_trip(named(f"top-k:{part}"), x)[1]
+        assert torch.equal(decoded, x)
+    payload, decoded = round_trip(named("random-k:0.001"), torch.arange(len(x), dtype=torch.float64))
+    found = decoded.nonzero().view(-1)
+    assert len(payload[0]) - 1 <= len(found) <= len(payload[0]) and torch.equal(decoded[found].long(), found)
     assert (found % 2).double().mean() == pytest.approx(0.5, abs=0.05)
 
 
-def test_the_largest_are_found_also_where_a_sample_misses_them() -> None:
-    """They stand in a row, or are all that is there, or all are alike."""
+def test_top_k_is_exact_when_sampling_misses_the_largest_values() -> None:
+    """The largest values are contiguous, on a background of zeros, noise or a constant."""
     n, k = 1 << 19, round((1 << 19) / 100)
     for x in (torch.zeros(n), vector(n) / 100, torch.ones(n)):
         x[1000 : 1000 + k] = 5.0
         assert torch.equal(round_trip(named("top-k"), x)[1].nonzero().view(-1), torch.arange(1000, 1000 + k))
 
 
-# --- on average
+# --- bias and variance
 
 
 def variance(name: str, x: Tensor) -> tuple[float, float]:
-    """The least and the most that E|C(x) - x|^2 / |x|^2 may be by the papers."""
-    n, square = x.numel(), float(x.double().square().sum())
+    """Return the papers' lower and upper bounds on E|C(x) - x|^2 / |x|^2."""
+    n, squared_norm = x.numel(), float(x.double().square().sum())
     exact = {
         "random-k-unbiased:0.1": 9.0,
         "random-k:0.1": 0.9,
-        "terngrad": float(x.abs().max() * x.abs().sum()) / square - 1,
+        "terngrad": float(x.abs().max() * x.abs().sum()) / squared_norm - 1,
     }
     if name in exact:
         return exact[name], exact[name]
@@ -230,9 +232,9 @@ def variance(name: str, x: Tensor) -> tuple[float, float]:
         "qsgd-biased:3",
     ),
 )
-def test_chance_is_right_on_average_and_errs_as_much_as_the_papers_say(name: str) -> None:
+def test_stochastic_compressors_have_the_published_bias_and_variance(name: str) -> None:
     x, times = vector(400) * torch.linspace(0.1, 2, 400), 600
-    found = many(named(name), x, times)
+    found = repeated_round_trips(named(name), x, times)
     square, errors = x.double().square().sum(), (found - x).square().sum(1)
     least, most = variance(name, x)
     assert 0.95 * least <= errors.mean() / square <= 1.05 * most
@@ -241,29 +243,29 @@ def test_chance_is_right_on_average_and_errs_as_much_as_the_papers_say(name: str
         assert left <= 1.5 * errors.mean() / times, "the mean of so many is so near to x"
 
 
-def test_denormals_are_right_on_average() -> None:
+def test_stochastic_rounding_of_denormals_is_unbiased() -> None:
     x = torch.tensor([1e-40, -3e-39, 5e-45, 0.0])
     for name in ("natural", "qsgd", "terngrad", "int8-unbiased"):
-        mean = many(named(name), x, 400).mean(0)
+        mean = repeated_round_trips(named(name), x, 400).mean(0)
         torch.testing.assert_close(mean, x.double(), rtol=0, atol=6 * 1.2e-38 / 2 / sqrt(400))
 
 
-def test_biased_ones_leave_out_what_their_papers_say() -> None:
+def test_biased_compressors_have_the_published_error() -> None:
     x = vector(5000)
     square = float(x.double().square().sum())
 
-    def left_out(name: str) -> float:
+    def error(name: str) -> float:
         return float((round_trip(named(name), x)[1].double() - x).square().sum()) / square
 
-    assert left_out("sign") == pytest.approx(1 - float(x.double().abs().sum()) ** 2 / 5000 / square, rel=1e-4)
-    assert left_out("onebit") <= left_out("sign"), "two sizes serve no worse than one"
-    assert left_out("ternary") == pytest.approx(0.19, abs=0.01), "of normally distributed numbers"
-    assert left_out("top-k:0.1") < 1 - 0.1, "a random choice would leave out as much as there is"
-    assert left_out("bf16") < 2**-16 and left_out("fp16") < 2**-20 and left_out("int8") < 256 / 4 / 127**2
+    assert error("sign") == pytest.approx(1 - float(x.double().abs().sum()) ** 2 / 5000 / square, rel=1e-4)
+    assert error("onebit") <= error("sign"), "two sizes serve no worse than one"
+    assert error("ternary") == pytest.approx(0.19, abs=0.01), "of normally distributed numbers"
+    assert error("top-k:0.1") < 1 - 0.1, "a random choice would leave out as much as there is"
+    assert error("bf16") < 2**-16 and error("fp16") < 2**-20 and error("int8") < 256 / 4 / 127**2
 
 
-def test_low_rank_finds_the_best_approximation_of_a_matrix_that_stays() -> None:
-    """Warm starts are a power iteration; what no matrix of rank r can have are the other singular values."""
+def test_low_rank_converges_to_the_best_approximation_of_a_fixed_matrix() -> None:
+    """Warm starts amount to power iteration; the remaining error is that of the singular values beyond rank r."""
     m = vector(40 * 60).view(40, 60) @ torch.diag(0.8 ** torch.arange(60.0))
     compressor = named("low-rank:3")
     memory = compressor.init(m, 1)
@@ -275,19 +277,19 @@ def test_low_rank_finds_the_best_approximation_of_a_matrix_that_stays() -> None:
     assert errors[-1] == pytest.approx(float(torch.linalg.svdvals(m)[3:].square().sum()), rel=1e-3)
 
 
-# --- chance
+# --- random numbers
 
 
-def test_two_replicas_draw_differently_and_a_memory_repeats() -> None:
+def test_randomness_is_reproducible_and_differs_between_seeds_and_calls() -> None:
     x = vector(1000)
     for name in ("random-k", "qsgd", "terngrad", "natural", "int8-unbiased"):
         one, other = round_trip(named(name), x, seed=1)[1], round_trip(named(name), x, seed=2)[1]
         assert not torch.equal(one, other) and torch.equal(one, round_trip(named(name), x, seed=1)[1])
-        first, second = many(named(name), x, 2)
+        first, second = repeated_round_trips(named(name), x, 2)
         assert not torch.equal(first, second)
 
 
-def test_chance_is_splitmix_as_everywhere() -> None:
+def test_random_stream_matches_the_stateless_splitmix_rng() -> None:
     seed, gamma = 1234567, 0x9E3779B97F4A7C15
     numbers, after = take(torch.tensor(seed), 4)
     assert [int(number) % 2**64 >> 1 for number in numbers] == [draw(seed + at * gamma) for at in range(4)]
@@ -300,7 +302,7 @@ def test_chance_is_splitmix_as_everywhere() -> None:
 
 @pytest.mark.parametrize("bits", range(1, 18))
 @pytest.mark.parametrize("size", [0, 1, 13, LONG])
-def test_codes_are_packed_without_a_gap_and_found_again(bits: int, size: int) -> None:
+def test_bit_packing_is_dense_and_round_trips(bits: int, size: int) -> None:
     x = torch.empty(size)
     codes = torch.randint(0, 1 << bits, (size,), generator=torch.Generator().manual_seed(bits))
     codes = codes.to(torch.uint8 if bits <= 8 else torch.int32)
@@ -309,10 +311,10 @@ def test_codes_are_packed_without_a_gap_and_found_again(bits: int, size: int) ->
     assert torch.equal(torch.cat(list(unpack(packed, bits, x))), codes)
 
 
-# --- what is compressed together
+# --- buckets
 
 
-def test_buckets_cover_every_number_once() -> None:
+def test_buckets_cover_every_element_once() -> None:
     parts = resnet20()
     for least, most in ((0, 1 << 20), (5000, 1 << 20), (0, 1000), (5000, 7000)):
         found = buckets(parts, least=least, most=most)
@@ -326,30 +328,30 @@ def test_buckets_cover_every_number_once() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if named(name).biased])
-def test_what_is_left_out_comes_later(name: str) -> None:
-    """EF14: all that was sent, and what is left, is all that was given."""
-    keeper = ErrorFeedback(named(name))
-    memory = keeper.init(vector(300).view(15, 20))
+def test_error_feedback_conserves_the_input_sum(name: str) -> None:
+    """EF14: the decoded payloads plus the residual equal the sum of the inputs."""
+    feedback = ErrorFeedback(named(name))
+    memory = feedback.init(vector(300).view(15, 20))
     given, sent = torch.zeros(300), torch.zeros(300)
     for step in range(30):
-        payload, memory = keeper.encode(vector(300, step), memory)
+        payload, memory = feedback.encode(vector(300, step), memory)
         given += vector(300, step)
-        sent += keeper.decode(payload, sent)
+        sent += feedback.decode(payload, sent)
     torch.testing.assert_close(sent + memory[0], given, rtol=0, atol=1e-4)
 
 
-def test_a_memory_is_whole_until_the_one_after_the_next() -> None:
-    """Who could not send goes on from the memory before."""
-    keeper = ErrorFeedback(named("sign"))
-    _, memory = keeper.encode(vector(50), keeper.init(vector(50)))
-    left_out = memory[0].clone()
-    again = [keeper.encode(vector(50, 1), memory) for _ in range(2)]
-    assert torch.equal(memory[0], left_out)
+def test_encode_leaves_the_previous_residual_intact() -> None:
+    """A replica whose send failed continues from the previous residual."""
+    feedback = ErrorFeedback(named("sign"))
+    _, memory = feedback.encode(vector(50), feedback.init(vector(50)))
+    error = memory[0].clone()
+    again = [feedback.encode(vector(50, 1), memory) for _ in range(2)]
+    assert torch.equal(memory[0], error)
     assert all(map(torch.equal, again[0][0], again[1][0]))
 
 
 @pytest.mark.parametrize("name", ["sign", "top-k:0.1", "int8", "low-rank:2", "random-k:0.1"])
-def test_both_ends_of_ef21_know_the_same_and_come_to_x(name: str) -> None:
+def test_ef21_sender_and_receiver_estimates_agree_and_converge(name: str) -> None:
     sender, x = Ef21Feedback(named(name)), vector(300)
     memory, received = sender.init(x.view(15, 20), 5), torch.zeros(300)
     for _ in range(200):
@@ -359,29 +361,29 @@ def test_both_ends_of_ef21_know_the_same_and_come_to_x(name: str) -> None:
     assert (received - x).norm() < 0.05 * x.norm()
 
 
-# --- mistakes
+# --- invalid options
 
 
 @pytest.mark.parametrize(
     "name", ["qsgd:1", "qsgd:18", "qsgd:2.5", "qsgd:nan", "random-k:0", "low-rank:0", "low-rank:inf"]
 )
-def test_a_number_that_makes_no_sense_is_refused(name: str) -> None:
+def test_out_of_range_compressor_argument_is_rejected(name: str) -> None:
     with pytest.raises(UserError, match=f"^--compressor {name}: expected"):
         named(name)
 
 
-def test_servers_keep_no_matrices() -> None:
+def test_low_rank_is_rejected_with_parameter_servers() -> None:
     with pytest.raises(UserError, match=r"^--compressor low-rank with --kvstore dist_sync: servers keep"):
         Settings(kvstore="dist_sync", compressor="low-rank")
 
 
-# --- compiled loops
+# --- Numba kernels
 
 
 @pytest.mark.parametrize("name", ["int8", "2bit", "2bit:0.1", "qsgd", "qsgd:3", "qsgd:17", "terngrad"])
 @pytest.mark.parametrize("scale", [1.0, 0.0, 1e-42, 1e30])
 @pytest.mark.parametrize("size", [9, LONG])
-def test_compiled_loops_send_and_keep_the_bits_of_tensor_operations(
+def test_numba_kernels_match_tensor_operations_bitwise(
     name: str, scale: float, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert numba_kernels_for(vector(LONG))
@@ -403,6 +405,6 @@ def test_compiled_loops_send_and_keep_the_bits_of_tensor_operations(
 
 
 @pytest.mark.parametrize("scale", [1.0, 1e-42, 1e37])
-def test_sizes_of_a_long_vector_add_up_beyond_the_range_of_its_numbers(scale: float) -> None:
+def test_l1_norm_does_not_overflow_or_underflow(scale: float) -> None:
     x = vector(LONG) * scale
     assert float(l1_norm(x)) == pytest.approx(float(x.double().abs().sum()), rel=1e-6, abs=0)

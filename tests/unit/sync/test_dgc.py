@@ -1,4 +1,4 @@
-"""Deep Gradient Compression: few numbers are sent, all arrive in the end, and momentum acts once."""
+"""Deep Gradient Compression: sparse updates, local accumulation, and momentum that is applied only once."""
 
 from __future__ import annotations
 
@@ -26,34 +26,35 @@ from tests.unit.sync.test_compression import vector
 pytestmark = pytest.mark.forkable
 
 PARTS = (Part("weight", Size((5, 4)), 0), Part("bias", Size((10,)), 32))
-SIZE, M, KEPT = 48, 0.9, 0.1
+SIZE, M, DENSITY = 48, 0.9, 0.1
 
 
 def replicas_of(count: int, **options: Any) -> tuple[list[Dgc], Replicas]:
-    syncs = [Dgc(TopK(KEPT), momentum=M, **options) for _ in range(count)]
+    syncs = [Dgc(TopK(DENSITY), momentum=M, **options) for _ in range(count)]
     for sync in syncs:
         sync.begin(torch.zeros(SIZE), PARTS)
     return syncs, Replicas([torch.zeros(SIZE)] * count)
 
 
 def gradient_of(x: Tensor, worker: int, step: int) -> Tensor:
-    """Of a least-squares problem that every worker draws anew; nothing between the parameters."""
+    """Return the gradient of a least-squares problem drawn per worker and step; zero in the padding."""
     a, b = vector(8 * SIZE, worker, step).view(8, SIZE).double(), vector(8, worker, step, 1).double()
     g = a.T @ (a @ x - b) / 8
     g[20:32], g[42:] = 0, 0
     return g
 
 
-def papers(
+def reference_dgc(
     steps: int, rate: float, *, warm: bool = False, norm: float = np.inf, nesterov: bool = False, masks: bool = True
 ) -> Any:
-    """Momentum correction, local accumulation, and momentum factor masking, as in the paper's algorithm 4.
+    """Run the paper's algorithm 4: momentum correction, local accumulation and momentum factor masking.
 
-    warm: 75 % are left out in the first ten steps, 93.75 % would be more than in the end. norm: of all, for clipping.
+    `warm` drops 75 % in the first ten steps; the next level, 93.75 %, would exceed the final sparsity. `norm` is the
+    global clipping threshold.
     """
     x, u, v = np.zeros(SIZE), np.zeros((3, SIZE)), np.zeros((3, SIZE))
     for step in range(1, steps + 1):
-        sent, kept = np.zeros((3, SIZE)), 0.25 if warm and step <= 10 else KEPT
+        sent, kept = np.zeros((3, SIZE)), 0.25 if warm and step <= 10 else DENSITY
         for worker in range(3):
             g = gradient_of(torch.from_numpy(x), worker, step).numpy()
             g = g * min(1.0, norm / np.sqrt(3) / np.linalg.norm(g))
@@ -79,9 +80,7 @@ def papers(
     ],
     ids=["plain", "warm-up", "clipped", "nesterov", "unmasked"],
 )
-def test_it_is_the_papers_recurrence_though_the_optimiser_has_a_momentum(
-    options: dict[str, Any], of_paper: dict[str, Any]
-) -> None:
+def test_matches_the_reference_despite_optimizer_momentum(options: dict[str, Any], of_paper: dict[str, Any]) -> None:
     (syncs, replicas), rate = replicas_of(3, **options), 0.01
     x = torch.zeros(SIZE, dtype=torch.float64)
     optimizer = torch.optim.SGD([x], lr=rate, momentum=M, nesterov="nesterov" in options)
@@ -90,17 +89,19 @@ def test_it_is_the_papers_recurrence_though_the_optimiser_has_a_momentum(
         assert all(torch.equal(each, combined[0]) for each in combined)
         x.grad = combined[0]
         optimizer.step()
-    torch.testing.assert_close(x, torch.from_numpy(papers(50, rate, **of_paper)), rtol=0, atol=1e-9)
+    torch.testing.assert_close(x, torch.from_numpy(reference_dgc(50, rate, **of_paper)), rtol=0, atol=1e-9)
     assert float(x.norm()) > 0.1
-    assert not of_paper or np.abs(papers(50, rate, **of_paper) - papers(50, rate)).max() > 1e-4, "it does something"
+    assert not of_paper or np.abs(reference_dgc(50, rate, **of_paper) - reference_dgc(50, rate)).max() > 1e-4, (
+        "it does something"
+    )
 
 
-def test_the_warm_up_leaves_out_what_the_paper_does() -> None:
+def test_warm_up_sparsity_follows_the_paper() -> None:
     dropped = [100 * (1 - density_after(epoch, 0.001, warm_up=4)) for epoch in range(6)]
     assert dropped == pytest.approx([75, 93.75, 98.4375, 99.609375, 99.9, 99.9])
 
 
-def test_whoever_is_alone_has_sgd_with_momentum() -> None:
+def test_single_replica_equals_sgd_with_momentum() -> None:
     syncs, replicas = replicas_of(1)
     x, plain = torch.zeros(SIZE, dtype=torch.float64), torch.zeros(SIZE, dtype=torch.float64)
     ours, theirs = (torch.optim.SGD([each], lr=0.01, momentum=M) for each in (x, plain))
@@ -111,8 +112,8 @@ def test_whoever_is_alone_has_sgd_with_momentum() -> None:
     torch.testing.assert_close(x, plain, rtol=0, atol=1e-9)
 
 
-def test_what_a_lost_member_keeps_from_the_others_is_sent_later() -> None:
-    """Everything that went into v is there, or was sent; meanwhile the optimiser comes to rest."""
+def test_failed_exchange_keeps_the_update_in_the_accumulator() -> None:
+    """Nothing accumulated in v is lost, and the returned gradient cancels the optimiser's momentum."""
     syncs, replicas = replicas_of(3)
     gradients = [vector(SIZE, worker) for worker in range(3)]
     first = replicas.combine(syncs, gradients, 1)[0]
@@ -124,7 +125,7 @@ def test_what_a_lost_member_keeps_from_the_others_is_sent_later() -> None:
         assert torch.equal(now[COLLECTED], old[COLLECTED] + (M * old[MOMENTUM] + g)) and not now[LAST].any()
 
 
-def test_it_goes_on_from_its_state_as_if_nothing_had_been() -> None:
+def test_state_round_trip_gives_the_same_next_update() -> None:
     (syncs, replicas), (later, _) = replicas_of(3), replicas_of(3)
     for step in range(1, 4):
         replicas.combine(syncs, [vector(SIZE, worker, step) for worker in range(3)], step)
@@ -145,14 +146,14 @@ def test_it_goes_on_from_its_state_as_if_nothing_had_been() -> None:
         ({"clip_grad_norm": 1.0}, "--clip-grad-norm with --sync dgc"),
     ],
 )
-def test_what_does_not_go_with_it_is_refused(options: dict[str, Any], words: str) -> None:
+def test_incompatible_options_are_rejected(options: dict[str, Any], words: str) -> None:
     with pytest.raises(UserError, match=f"^{words}"):
         make_synchroniser(Settings(sync="dgc", **options))
 
 
 @pytest.mark.integration
 @thorough
-def test_replicas_of_a_job_stay_equal_and_send_less(tmp_path: Path) -> None:
+def test_job_keeps_replicas_equal_and_sends_fewer_bytes(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 80}, "batch_size": 4, "epochs": 1, "consensus_every": 1}
     options |= {"launcher": "threads", "pipeline": "dp", "microbatches": None}
     heturun(tmp_path / "whole", "local_1x2", sync="ef_sgd", compressor="none", **options)

@@ -1,4 +1,4 @@
-"""Gossip: every algorithm is its paper's recurrence, keeps what it promises to keep, and outlives a neighbour."""
+"""Gossip algorithms: agreement with their papers, mean preservation, consensus rate and loss of a neighbour."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ STEPS = 50
 W = ring()
 
 
-# the papers' recurrences; where all begin, the first message is whole
+# reference implementations; the first message is uncompressed
 
 
 def d_psgd(compress: Compressing) -> Rows:
@@ -56,7 +56,7 @@ def d_psgd(compress: Compressing) -> Rows:
 
 
 def choco(compress: Compressing, stepsize: float = 0.4) -> Rows:
-    """Koloskova et al. 2019, algorithm 2, memory-efficient; here the exchange is over before the next gradient."""
+    """Koloskova et al. 2019, algorithm 2 (memory-efficient), with the exchange finished before the next gradient."""
     x, public = start(), np.zeros_like(start())
     for step in range(1, STEPS + 1):
         x = x - RATE * gradients(x, step)
@@ -65,19 +65,19 @@ def choco(compress: Compressing, stepsize: float = 0.4) -> Rows:
     return x
 
 
-Paper = Callable[[Compressing], Rows]
-PAPERS: dict[str, tuple[Paper, dict[str, Any]]] = {
+Reference = Callable[[Compressing], Rows]
+REFERENCES: dict[str, tuple[Reference, dict[str, Any]]] = {
     "d_psgd": (d_psgd, {}),
     "parallel_choco": (choco, {"consensus_stepsize": 0.4}),
 }
-CASES = [(name, None) for name in PAPERS if name == "d_psgd"] + [
-    (name, compressor) for name in PAPERS if name != "d_psgd" for compressor in COMPRESSORS
+CASES = [(name, None) for name in REFERENCES if name == "d_psgd"] + [
+    (name, compressor) for name in REFERENCES if name != "d_psgd" for compressor in COMPRESSORS
 ]
 
 
 @pytest.mark.parametrize(("name", "compressor"), CASES)
-def test_fifty_steps_are_those_of_the_paper(name: str, compressor: str | None) -> None:
-    paper, options = PAPERS[name]
+def test_fifty_steps_match_the_reference(name: str, compressor: str | None) -> None:
+    paper, options = REFERENCES[name]
     ours = make_replicas(sync=name, compressor=compressor, topology="ring", **options).run_steps(range(1, STEPS + 1)).x
     expected = paper(COMPRESSORS[compressor or "none"])
     np.testing.assert_allclose(ours, expected, atol=1e-6)  # scales travel as float32
@@ -85,8 +85,10 @@ def test_fifty_steps_are_those_of_the_paper(name: str, compressor: str | None) -
 
 
 @pytest.mark.parametrize("name", ["d_psgd", "sgp", "parallel_choco", "deep_squeeze", "dcd_psgd", "ecd_psgd"])
-def test_neighbours_may_exchange_after_some_steps_only(name: str) -> None:
-    """After each of the first three, then after every fourth; DCD and ECD mix what was there before the steps."""
+def test_local_steps_skip_exchanges(name: str) -> None:
+    """Replicas mix after each of the first three steps, then every fourth; DCD and ECD mix the weights from before the
+    local steps.
+    """
     options = {} if name in ("d_psgd", "sgp") else {"compressor": "none"}
     ours = (
         make_replicas(sync=name, topology="ring", local_steps=4, initial_steps=3, **options)
@@ -103,8 +105,8 @@ def test_neighbours_may_exchange_after_some_steps_only(name: str) -> None:
     np.testing.assert_allclose(ours, x, atol=1e-6)
 
 
-def test_choco_without_compression_is_d_psgd_with_old_gradients() -> None:
-    """x <- W x - lr d, d of that x: the exchange goes on beside the gradient."""
+def test_uncompressed_choco_equals_d_psgd_with_stale_gradients() -> None:
+    """x <- W x - lr g(x): the exchange overlaps the gradient computation."""
     x = make_replicas(sync="parallel_choco", compressor="none").run_overlapped_steps(range(1, STEPS)).x
     expected = start()
     for step in range(1, STEPS):
@@ -121,15 +123,16 @@ def test_d_psgd_on_the_complete_graph_is_all_reduce() -> None:
     assert (x == x[0]).all()
 
 
-# what is kept, and how fast replicas agree
+# mean preservation and consensus rate
 
 
 def apart(replicas: int = REPLICAS, size: int = WEIGHTS) -> Rows:
+    """Return different random weights for each replica."""
     return np.random.default_rng(3).standard_normal((replicas, size))
 
 
 def gossiped(x: Rows, rounds: int, **settings: Any) -> Rows:
-    """What replicas make of these weights that nobody trains."""
+    """Return the weights after `rounds` of gossip without training."""
     trained = make_replicas(len(x), **settings)
     trained.replicas.models = {n: torch.from_numpy(row.copy()) for n, row in enumerate(x)}
     for step in range(1, rounds + 1):
@@ -138,7 +141,7 @@ def gossiped(x: Rows, rounds: int, **settings: Any) -> Rows:
 
 
 @pytest.mark.parametrize("name", ["d_psgd", "parallel_choco"])
-def test_gossip_keeps_the_mean(name: str) -> None:
+def test_gossip_preserves_the_mean(name: str) -> None:
     x = apart()
     for topology in ("ring", "star", "hypercube"):
         y = gossiped(x, 60, sync=name, topology=topology)
@@ -147,7 +150,7 @@ def test_gossip_keeps_the_mean(name: str) -> None:
 
 
 @pytest.mark.parametrize("topology", ["ring", "torus", "exponential", "star"])
-def test_exact_gossip_brings_replicas_together_by_the_second_eigenvalue(topology: str) -> None:
+def test_exact_gossip_converges_at_the_rate_of_the_second_eigenvalue(topology: str) -> None:
     (matrix,) = read_topology(topology).of(REPLICAS)
     whole = np.array([[row.get(other, 0.0) for other in range(REPLICAS)] for row in matrix])
     second = np.sort(np.abs(np.linalg.eigvals(whole)))[-2]
@@ -159,7 +162,7 @@ def test_exact_gossip_brings_replicas_together_by_the_second_eigenvalue(topology
 
 
 @pytest.mark.parametrize("replicas", [5, 6, 7])
-def test_base_k_ends_in_the_mean_whatever_the_number_of_replicas(replicas: int) -> None:
+def test_base_k_reaches_the_exact_mean_for_any_number_of_replicas(replicas: int) -> None:
     rounds = len(read_topology("base-k").of(replicas))
     x = apart(replicas)
     np.testing.assert_allclose(
@@ -168,23 +171,23 @@ def test_base_k_ends_in_the_mean_whatever_the_number_of_replicas(replicas: int) 
 
 
 @pytest.mark.parametrize(("compressor", "expected"), [("none", 1.0), ("bf16", 1.0), ("sign", 0.46), ("top-k", 0.049)])
-def test_choco_agrees_with_the_step_size_that_suits_its_compressor(compressor: str, expected: float) -> None:
+def test_choco_reaches_consensus_with_the_default_step_size(compressor: str, expected: float) -> None:
     assert default_stepsize(make_compressor(compressor, Settings())) == pytest.approx(expected, rel=0.1)
     x = apart(size=400)
     y = gossiped(x, 300, sync="parallel_choco", compressor=compressor)
     assert np.linalg.norm(y - x.mean(0)) < 0.25 * np.linalg.norm(x - x.mean(0))
 
 
-# whoever is lost
+# lost neighbours
 
 
 @pytest.mark.parametrize("name", ["d_psgd", "sgp", "parallel_choco"])
-def test_those_who_are_left_go_on_as_if_they_had_just_begun(name: str) -> None:
-    """The step in which a neighbour is lost leaves its neighbours as they are; then the ring is closed again."""
+def test_survivors_restart_on_the_smaller_ring(name: str) -> None:
+    """The neighbours of a lost replica keep their weights in that step; then the ring closes again."""
     trained = make_replicas(sync=name, topology="ring").run_steps(range(1, 10))
     before = dict(trained.replicas.models)
     trained.replicas.lost = (3,)
-    for step in (10, 11):  # it takes a while until everybody knows
+    for step in (10, 11):  # the loss takes some steps to reach every replica
         trained.replicas.mix(trained.syncs, step, RATE)
         assert all(torch.equal(trained.replicas.models[near], before[near]) for near in (2, 4))
     assert not torch.equal(trained.replicas.models[0], before[0]), "others know nothing of it"
@@ -208,8 +211,8 @@ def test_those_who_are_left_go_on_as_if_they_had_just_begun(name: str) -> None:
     ],
     ids=lambda options: options["sync"],
 )
-def test_a_replica_that_loses_a_neighbour_still_makes_the_later_exchanges_of_the_step(options: dict[str, Any]) -> None:
-    """Its other neighbours have not noticed the loss, and wait for it there."""
+def test_broken_exchange_does_not_skip_the_later_exchanges_of_the_step(options: dict[str, Any]) -> None:
+    """The other neighbours have not noticed the loss and wait in those exchanges."""
 
     def requests(*, broken: bool) -> list[Any]:
         sync, x = make_synchroniser(Settings(**options)), torch.ones(6)
@@ -229,8 +232,8 @@ def test_a_replica_that_loses_a_neighbour_still_makes_the_later_exchanges_of_the
     assert requests(broken=True) == requests(broken=False) and len(requests(broken=True)) >= 2
 
 
-def test_what_goes_with_the_weights_is_mixed_as_it_is() -> None:
-    """Momentum or running statistics, if wanted, follow the weights."""
+def test_state_appended_to_the_weights_is_mixed_uncompressed() -> None:
+    """Momentum and running statistics, if synchronised, follow the weights in the flat vector."""
     x = torch.from_numpy(apart(4, 6))
     syncs = [make_synchroniser(Settings(sync="parallel_choco", compressor="sign")) for _ in x]
     for sync in syncs:
@@ -242,12 +245,12 @@ def test_what_goes_with_the_weights_is_mixed_as_it_is() -> None:
     np.testing.assert_allclose(rest, ring(4) @ ring(4) @ x[:, 4:].numpy())
 
 
-# what is said at the start
+# start-up message and validation
 
 
-def test_how_fast_replicas_agree_is_said() -> None:
-    said = {name: quality(read_topology(name).of(8)) for name in ("complete", "ring", "base-k", "binary-trees")}
-    assert said == {
+def test_start_up_message_reports_the_consensus_rate() -> None:
+    output = {name: quality(read_topology(name).of(8)) for name in ("complete", "ring", "base-k", "binary-trees")}
+    assert output == {
         "complete": "all agree after every step",
         "ring": "spectral gap 0.195",
         "base-k": "all agree after 3 steps",
@@ -270,14 +273,14 @@ def test_how_fast_replicas_agree_is_said() -> None:
         ("d_psgd", "social", "not defined for 8 replicas; the nearest sizes: 32"),
     ],
 )
-def test_a_topology_that_does_not_fit_is_refused_in_one_line(sync: str, topology: str, words: str) -> None:
+def test_unsuitable_topology_is_rejected(sync: str, topology: str, words: str) -> None:
     with pytest.raises(UserError) as error:
         make_synchroniser(Settings(sync=sync, topology=topology)).says(1, 8)
     assert str(error.value) == f"--topology {topology}: {words}"
 
 
 @pytest.mark.parametrize("compressor", ["random-k-unbiased:0.1", "qsgd:4"])
-def test_a_compressor_from_which_copies_would_run_away_is_refused(compressor: str) -> None:
+def test_non_contractive_compressor_is_rejected(compressor: str) -> None:
     for sync in ("parallel_choco", "beer"):
         with pytest.raises(UserError, match=f"--compressor {compressor} is not contractive: .* or qsgd-biased:4"):
             make_synchroniser(Settings(sync=sync, compressor=compressor))
@@ -287,23 +290,23 @@ def test_a_compressor_from_which_copies_would_run_away_is_refused(compressor: st
 
 
 @pytest.mark.integration
-def test_a_job_of_processes_gossips_in_a_ring(tmp_path: Path) -> None:
+def test_jobs_gossip_on_a_ring_and_report_bytes_sent(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 48}, "batch_size": 4, "pipeline": "dp", "microbatches": None}
     options |= {"epochs": 1, "consensus_every": 1}
-    said = heturun(tmp_path / "ring", "local_1x4", launcher="threads", sync="d_psgd", topology="ring", **options)
-    assert "ring of 4: spectral gap 0.667" in said
-    said = heturun(tmp_path / "choco", "local_1x4", launcher="local", sync="parallel_choco", **options)
-    assert "ring of 4: spectral gap 0.667, consensus step size 0.46" in said
+    output = heturun(tmp_path / "ring", "local_1x4", launcher="threads", sync="d_psgd", topology="ring", **options)
+    assert "ring of 4: spectral gap 0.667" in output
+    output = heturun(tmp_path / "choco", "local_1x4", launcher="local", sync="parallel_choco", **options)
+    assert "ring of 4: spectral gap 0.667, consensus step size 0.46" in output
     options |= {"launcher": "threads", "sync": "parallel_choco"}
-    said = heturun(tmp_path / "auto", "local_1x4", consensus_stepsize="auto", local_steps=2, **options)
-    assert "ring of 4: spectral gap 0.667, consensus step size to be found" in said
+    output = heturun(tmp_path / "auto", "local_1x4", consensus_stepsize="auto", local_steps=2, **options)
+    assert "ring of 4: spectral gap 0.667, consensus step size to be found" in output
     heturun(tmp_path / "led", "local_1x4", sync_momentum="quasi-global", momentum=0.9, **options)
     sent = [summary(tmp_path / name)["ranks"][0]["mixing"]["mixed_bytes"] for name in ("ring", "choco")]
     assert sent[1] < sent[0]
     events = [json.loads(line) for line in (tmp_path / "ring" / "metrics.jsonl").read_text().splitlines()]
-    (told,) = [event for event in events if event["event"] == "sent"]
+    (sent_event,) = [event for event in events if event["event"] == "sent"]
     everybody = [rank["mixing"] for rank in summary(tmp_path / "ring")["ranks"]]
-    assert told["bytes"] == pytest.approx(sum(mixing["mixed_bytes"] for mixing in everybody), rel=0.01)
-    assert told["payload_bytes"] == pytest.approx(sum(mixing["payload_bytes"] for mixing in everybody), rel=0.01)
-    assert told["bytes_per_update"] == told["bytes"] / told["update"] > 0
+    assert sent_event["bytes"] == pytest.approx(sum(mixing["mixed_bytes"] for mixing in everybody), rel=0.01)
+    assert sent_event["payload_bytes"] == pytest.approx(sum(mixing["payload_bytes"] for mixing in everybody), rel=0.01)
+    assert sent_event["bytes_per_update"] == sent_event["bytes"] / sent_event["update"] > 0
     assert (tmp_path / "ring" / "out" / "accuracy.png").exists()

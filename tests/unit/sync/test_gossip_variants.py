@@ -1,4 +1,4 @@
-"""Gossip by further papers: fifty steps are those of the paper, the mean is kept, and a lost neighbour is outlived."""
+"""DCD-PSGD, ECD-PSGD, DeepSqueeze and D2: agreement with their papers, mean preservation and lost neighbours."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ W = ring()
 
 
 def dcd_psgd(compress: Compressing) -> Rows:
-    """Tang et al. 2018, algorithm 1; where all begin, the first message is whole."""
+    """Tang et al. 2018, algorithm 1, with the first message uncompressed."""
     x = start()
     for step in range(1, STEPS + 1):
         z = W @ x - RATE * gradients(x, step) - x
@@ -54,7 +54,7 @@ def dcd_psgd(compress: Compressing) -> Rows:
 
 
 def ecd_psgd(compress: Compressing) -> Rows:
-    """The same, algorithm 2, which begins after a first step that all know of."""
+    """Tang et al. 2018, algorithm 2, starting after a first step that is sent uncompressed."""
     x = start() - RATE * gradients(start(), 1)
     known = x
     for t in range(1, STEPS):
@@ -75,20 +75,20 @@ def deep_squeeze(compress: Compressing) -> Rows:
     return x
 
 
-Paper = Callable[[Compressing], Rows]
-Making = Callable[[Topology, Compressor], Synchroniser]
-PAPERS: dict[str, tuple[Paper, Making]] = {
+Reference = Callable[[Compressing], Rows]
+Factory = Callable[[Topology, Compressor], Synchroniser]
+REFERENCES: dict[str, tuple[Reference, Factory]] = {
     "dcd_psgd": (dcd_psgd, DcdPsgd),
     "ecd_psgd": (ecd_psgd, EcdPsgd),
     "deep_squeeze": (deep_squeeze, partial(DeepSqueeze, stepsize=STEPSIZE)),
 }
-EXACT: dict[str, dict[str, Any]] = {**{name: {"compressor": "none"} for name in PAPERS}, "d2": {}}
+EXACT: dict[str, dict[str, Any]] = {**{name: {"compressor": "none"} for name in REFERENCES}, "d2": {}}
 
 
 @pytest.mark.parametrize("compressor", COMPRESSORS)
-@pytest.mark.parametrize("name", PAPERS)
-def test_fifty_steps_are_those_of_the_paper(name: str, compressor: str) -> None:
-    paper, make = PAPERS[name]
+@pytest.mark.parametrize("name", REFERENCES)
+def test_fifty_steps_match_the_reference(name: str, compressor: str) -> None:
+    paper, make = REFERENCES[name]
     syncs = [make(read_topology("ring"), make_compressor(compressor, Settings())) for _ in range(REPLICAS)]
     ours = Trained(syncs, make_replicas().replicas).run_steps(range(1, STEPS + 1)).x
     expected = paper(COMPRESSORS[compressor])
@@ -96,8 +96,8 @@ def test_fifty_steps_are_those_of_the_paper(name: str, compressor: str) -> None:
     assert np.abs(expected - start()).max() > 0.1, "it has learnt something"
 
 
-def test_fifty_steps_of_d2_are_those_of_the_paper() -> None:
-    """Tang et al. 2018, algorithm 1, as it stands there."""
+def test_fifty_steps_of_d2_match_the_reference() -> None:
+    """Tang et al. 2018, algorithm 1, in its published form."""
     ours = make_replicas(sync="d2", topology="ring").run_steps(range(1, STEPS + 1)).x
     v = (np.eye(REPLICAS) + W) / 2
     before, g_before = start(), gradients(start(), 1)
@@ -110,8 +110,8 @@ def test_fifty_steps_of_d2_are_those_of_the_paper() -> None:
 
 
 @pytest.mark.parametrize("name", EXACT)
-def test_replicas_come_together_at_their_mean(name: str) -> None:
-    """Without compression: the mean would lack what that leaves out."""
+def test_replicas_converge_to_their_mean(name: str) -> None:
+    """Without compression, whose error would shift the mean."""
     x = apart()
     for topology in ("ring", "star", "hypercube"):
         y = gossiped(x, 100, sync=name, topology=topology, **EXACT[name])
@@ -120,13 +120,13 @@ def test_replicas_come_together_at_their_mean(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", EXACT)
-def test_those_who_are_left_begin_afresh(name: str) -> None:
-    test_gossip.test_those_who_are_left_go_on_as_if_they_had_just_begun(name)
+def test_survivors_restart_after_losing_a_neighbour(name: str) -> None:
+    test_gossip.test_survivors_restart_on_the_smaller_ring(name)
 
 
 @pytest.mark.parametrize(("compressor", "expected"), [("none", 1.0), ("bf16", 1.0), ("sign", 0.01)])
-def test_errors_of_deep_squeeze_hardly_move_weights(compressor: str, expected: float) -> None:
-    """Replicas that agree, and are not trained, are shaken by what they misunderstand."""
+def test_deep_squeeze_compression_error_barely_moves_the_weights(compressor: str, expected: float) -> None:
+    """Compression error perturbs even replicas that agree and do not train."""
     made = make_compressor(compressor, Settings())
     assert cautious_stepsize(made) == pytest.approx(expected, rel=0.1)
     x = np.tile(apart(1, 400), (REPLICAS, 1)) + 0.001 * apart(REPLICAS, 400)
@@ -136,7 +136,7 @@ def test_errors_of_deep_squeeze_hardly_move_weights(compressor: str, expected: f
 
 
 def test_d2_reaches_the_common_optimum_where_d_psgd_does_not() -> None:
-    """Replica i has the loss |x - b_i|^2 / 2, so that all together want the mean of b."""
+    """Replica i has the loss |x - b_i|^2 / 2, so the global optimum is the mean of b."""
     b, distances = torch.from_numpy(apart()), {}
     for name in ("d_psgd", "d2"):
         trained = make_replicas(sync=name, topology="ring")
@@ -147,14 +147,14 @@ def test_d2_reaches_the_common_optimum_where_d_psgd_does_not() -> None:
     assert distances["d2"] < 1e-6 < 0.05 < distances["d_psgd"]
 
 
-def test_d2_does_not_repeat_its_roundings() -> None:
-    """The paper's form takes the mean hundreds of times as far away."""
+def test_d2_does_not_accumulate_rounding_errors() -> None:
+    """In the published form the mean drifts hundreds of times as far."""
     x = (apart(1) + 0.01 * apart(4)).astype(np.float32)
     np.testing.assert_allclose(gossiped(x, 1000, sync="d2").mean(0), x.mean(0), atol=1e-5)
 
 
-def test_once_in_a_thousand_steps_neighbours_of_ecd_psgd_know_each_other_exactly() -> None:
-    """So the next step, of replicas that are not trained, is that of exact gossip."""
+def test_ecd_psgd_periodically_makes_neighbour_estimates_exact() -> None:
+    """Without training, the step after the refresh therefore equals exact gossip."""
     trained = make_replicas(4, sync="ecd_psgd", compressor="bf16")
     trained.replicas.models = dict(enumerate(torch.from_numpy(apart(4))))
     errors = {}
@@ -165,13 +165,13 @@ def test_once_in_a_thousand_steps_neighbours_of_ecd_psgd_know_each_other_exactly
     assert errors[FULL_EVERY + 2] < 1e-12 < errors[FULL_EVERY]
 
 
-def test_once_in_a_thousand_steps_copies_are_told_in_full_and_stay_what_they_were() -> None:
-    """Had they become the weights, replicas that CHOCO had brought together would come apart again."""
-    (matrix,), chance = read_topology("ring").of(3), torch.Generator().manual_seed(0)
+def test_periodic_refresh_sends_the_estimates_and_does_not_reset_them() -> None:
+    """Resetting the estimates to the weights would undo the consensus that CHOCO has reached."""
+    (matrix,), rng = read_topology("ring").of(3), torch.Generator().manual_seed(0)
     copies = [NeighbourEstimates(make_compressor("sign", Settings())) for _ in range(3)]
     for step in range(FULL_EVERY + 1):
         near = [Neighbours(Group(step, (0, 1, 2)), matrix, place, step, step) for place in range(3)]
-        x = torch.randn(3, 8, generator=chance)
+        x = torch.randn(3, 8, generator=rng)
         known = [x[place] if step == 0 else each.own for place, each in enumerate(copies)]
         told = {place: each.tell(x[place], near[place]) for place, each in enumerate(copies)}
         for place, each in enumerate(copies):
@@ -183,11 +183,11 @@ def test_once_in_a_thousand_steps_copies_are_told_in_full_and_stay_what_they_wer
         assert torch.equal(each.heard, near[place].weighted(each.own, others.get)), "and sums of roundings are gone"
 
 
-@pytest.mark.parametrize("name", [name for name in GOSSIPING if name not in ("motef", "beer")])  # see test_motef
-def test_what_replicas_know_of_each_other_is_kept(tmp_path: Path, name: str) -> None:
-    """Where not all have theirs again, all begin afresh."""
+@pytest.mark.parametrize("name", [name for name in GOSSIPING if name not in ("motef", "beer")])  # see test_motef.py
+def test_neighbour_state_survives_a_checkpoint(tmp_path: Path, name: str) -> None:
+    """If any replica lacks its state, all restart."""
     options = {"sync": name}
-    if name in ("sgp", "osgp"):  # on a graph in which somebody gives more than others do
+    if name in ("sgp", "osgp"):  # a graph with unequal out-degrees
         (tmp_path / "edges").write_text("\n".join(["0 > 2", *(f"{n} > {(n + 1) % REPLICAS}" for n in range(REPLICAS))]))
         options["topology"] = str(tmp_path / "edges")
     whole, stopped = make_replicas(**options).run_steps(range(1, 21)), make_replicas(**options).run_steps(range(1, 11))

@@ -1,4 +1,4 @@
-"""HetPipe on a virtual clock, with real servers, coordinator and programs: how old weights may be, what they are."""
+"""HetPipe in virtual time, with the real servers, coordinator and programs: staleness bounds and update rule."""
 
 from __future__ import annotations
 
@@ -22,20 +22,21 @@ from pipeline.sync.protocol import CommGenerator
 from pipeline.sync.timing import Timing
 from tests.conftest import thorough
 
-MOST = 5  # pipelines
+MAX_PIPELINES = 5  # pipelines
 
 
-class Counting(FakeWeights):
-    """Weights that count: number q is how many updates of pipeline q they contain.
+class CountingWeights(FakeWeights):
+    """Fake weights whose element q counts the updates of pipeline q that they contain.
 
-    seen: (pipeline, stage) -> what its weights were at each forward, in order.
+    Attributes:
+        seen: Maps (pipeline, stage) to the weights at each forward, in order.
     """
 
     seen: ClassVar[dict[tuple[int, int], list[Tensor]]]
 
     def __init__(self, seed: int, stage: int, pipeline: int) -> None:
         super().__init__(seed, stage, pipeline)
-        self.x, self._own = torch.zeros(MOST, dtype=torch.float64), (pipeline, stage)
+        self.x, self._own = torch.zeros(MAX_PIPELINES, dtype=torch.float64), (pipeline, stage)
 
     def forward(self, microbatch: int, *more: Any, **rest: Any) -> Any:
         self.seen[self._own].append(self.x.clone())
@@ -58,16 +59,17 @@ def staleness(
     seed: int = 0,
     batches: int = 20,
 ) -> list[float]:
-    """How many of the first p - 1 micro-batches of another pipeline, at the most, the weights of each forward p lack.
+    """Run a job and return the global staleness of every forward with respect to every other pipeline.
 
-    Of a pipeline that has done less nothing more can be wanted. Checks the own ones on the way.
+    For forward p, that is how many of the other pipeline's first p - 1 updates the weights lack, counting only updates
+    that it ever makes. Also asserts the local staleness bound.
     """
-    Counting.seen = defaultdict(list)
+    CountingWeights.seen = defaultdict(list)
     job = VirtualJob(
         sync=lambda: HetPipe(
             ParameterServerClient(), length=length, staleness=allowed, mean=False, timing=timing, checks=seed % 2 == 1
         ),
-        numbers=Counting,
+        numbers=CountingWeights,
         stages=stages,
         pipelines=pipelines,
         servers=2,
@@ -82,7 +84,7 @@ def staleness(
     assert not run.unfinished()
     done = {place: worker.numbers.updates for place, worker in run.workers.items()}
     waves, lacking = Waves(stages=stages, length=length, staleness=allowed), [0.0]
-    for (pipeline, stage), forwards in Counting.seen.items():
+    for (pipeline, stage), forwards in CountingWeights.seen.items():
         for before, x in enumerate(forwards):
             assert before - x[pipeline] <= waves.local
             others = [q for q in range(pipelines) if q != pipeline]
@@ -94,7 +96,7 @@ def staleness(
 
 
 @pytest.mark.parametrize("part", [0, *(pytest.param(part, marks=thorough) for part in range(1, 16))])
-def test_no_forward_lacks_more_than_the_paper_allows(part: int) -> None:
+def test_staleness_stays_within_the_papers_bound(part: int) -> None:
     """s_global = (D + 1) N + s_local - 1, over random shapes and speeds."""
     for seed in range(part * 15, part * 15 + 15):
         chance = iter(range(1000))
@@ -110,8 +112,8 @@ def test_no_forward_lacks_more_than_the_paper_allows(part: int) -> None:
         assert max(found) <= Waves(stages=stages, length=length, staleness=allowed).bound, seed
 
 
-def test_a_thousand_random_orders_keep_to_the_bound_and_most_reach_it() -> None:
-    """Without time, wires and losses, half of them with --overlap-sync; `make search` looks at a hundred thousand."""
+def test_random_interleavings_respect_the_bound_and_most_reach_it() -> None:
+    """No time, network or failures are modelled; half use --overlap-sync. `make search` runs 100,000 cases."""
     jobs = [random_staleness_case(seed) for seed in range(1000)]
     left = [job.waves.bound - max_staleness(job) for job in jobs]
     assert [seed for seed, less in enumerate(left) if less < 0] == []
@@ -119,7 +121,7 @@ def test_a_thousand_random_orders_keep_to_the_bound_and_most_reach_it() -> None:
 
 
 class Hasty(HetPipe):
-    """Takes the clock to be a wave further than it is."""
+    """A faulty HetPipe that waits for one wave too few."""
 
     def renews(self, microbatch: int) -> bool:
         must = super().renews(microbatch)
@@ -128,7 +130,7 @@ class Hasty(HetPipe):
 
 
 class Early(HetPipe):
-    """Takes the weights to have what is still on its way to them."""
+    """A faulty HetPipe that counts pulled weights as adopted before they are applied."""
 
     def _pulled(self, x: Tensor, weights: Tensor, *, clock: int) -> Tensor:
         pulled = super()._pulled(x, weights, clock=clock)
@@ -137,13 +139,13 @@ class Early(HetPipe):
 
 
 @pytest.mark.parametrize("wrong", [Hasty, Early])
-def test_a_pipeline_that_does_not_wait_long_enough_is_found(wrong: type[HetPipe]) -> None:
+def test_fuzzer_detects_a_pipeline_that_waits_too_little(wrong: type[HetPipe]) -> None:
     jobs = [random_staleness_case(seed) for seed in range(100)]
     assert any(max_staleness(job, wrong) > job.waves.bound for job in jobs)
 
 
-def test_what_servers_answer_counts_when_it_is_in_the_weights() -> None:
-    """With --overlap-sync that is later than when it comes."""
+def test_overlapped_pull_counts_only_once_it_is_applied() -> None:
+    """With --overlap-sync, the servers' reply is applied later than it arrives."""
     shape = {"stages": 2, "pipelines": 2, "length": 3, "allowed": 1}
     assert max(staleness(**shape, hetero="0", timing="background", seed=1)) <= 6
 
@@ -152,15 +154,15 @@ def test_what_servers_answer_counts_when_it_is_in_the_weights() -> None:
     ("stages", "length", "allowed"), [(1, 1, 0), (1, 4, 1), (2, 2, 0), (2, 2, 1), (3, 3, 2), (2, 5, 4)]
 )
 def test_the_bound_is_reached(stages: int, length: int, allowed: int) -> None:
-    """By a fast pipeline beside a slow one."""
+    """A fast pipeline next to a slow one reaches the staleness bound."""
     slow = "slow:pipeline=1,factor=4"
     found = staleness(stages=stages, pipelines=2, length=length, allowed=allowed, hetero=slow, batches=60)
     assert max(found) == Waves(stages=stages, length=length, staleness=allowed).bound
 
 
 @pytest.mark.parametrize(("allowed", "ideal_s"), [(1, 400 * 0.015 / 2), (inf, 400 * 0.003 / 1.2)])
-def test_a_slow_pipeline_sets_the_pace_unless_there_is_no_bound(allowed: float, ideal_s: float) -> None:
-    """Five times as slow: with a bound both do as many waves, but for those that the fast one may be ahead."""
+def test_straggler_limits_throughput_unless_staleness_is_unbounded(allowed: float, ideal_s: float) -> None:
+    """With a bound, both pipelines run equally many waves, apart from the lead that the fast one is allowed."""
     job = VirtualJob(
         sync=lambda: HetPipe(ParameterServerClient(), length=2, staleness=allowed),
         pipelines=2,
@@ -172,15 +174,15 @@ def test_a_slow_pipeline_sets_the_pace_unless_there_is_no_bound(allowed: float, 
     assert JobRun(job).run().engine.now == pytest.approx(ideal_s, rel=0.05)
 
 
-class Forgetful(ParameterServerClient):
-    """Says nothing of any wave, as if none had come to the servers."""
+class NoWaveClient(ParameterServerClient):
+    """A faulty client that never reports a wave to the servers."""
 
     def note(self, like: Tensor, segment: int, wave: int) -> CommGenerator[None]:
         return (yield from super().note(like, segment, min(wave, 0)))
 
 
-class Read(ParameterServerClient):
-    """Counts how often weights were asked for alone."""
+class ReadCountingClient(ParameterServerClient):
+    """A client that counts pulls that are not part of a push."""
 
     times = 0
 
@@ -190,40 +192,45 @@ class Read(ParameterServerClient):
 
 
 @pytest.mark.parametrize("stages", [1, 2])
-def test_pipelines_of_one_speed_pull_once_a_wave(stages: int) -> None:
-    """With the answer to their push, which has what the next forward needs."""
-    Read.times, waves = 0, 50
+def test_equally_fast_pipelines_pull_once_per_wave(stages: int) -> None:
+    """The reply to a push already has the weights that the next forward needs."""
+    ReadCountingClient.times, waves = 0, 50
     job = VirtualJob(
-        sync=lambda: HetPipe(Read()), stages=stages, pipelines=4, samples=8 * waves * stages, epochs=1, delay_s=0.0005
+        sync=lambda: HetPipe(ReadCountingClient()),
+        stages=stages,
+        pipelines=4,
+        samples=8 * waves * stages,
+        epochs=1,
+        delay_s=0.0005,
     )
     assert not JobRun(job).run().unfinished()
-    assert Read.times < 0.1 * 4 * stages * waves
+    assert ReadCountingClient.times < 0.1 * 4 * stages * waves
 
 
-def test_a_clock_that_is_ahead_of_the_servers_is_noticed() -> None:
-    job = VirtualJob(sync=lambda: HetPipe(Forgetful(), length=2, checks=True), pipelines=2, samples=40, batch_size=2)
+def test_wave_clock_ahead_of_the_servers_is_detected() -> None:
+    job = VirtualJob(sync=lambda: HetPipe(NoWaveClient(), length=2, checks=True), pipelines=2, samples=40, batch_size=2)
     with pytest.raises(RuntimeError, match="the wave clock is 1, but the servers have 0 waves of pipeline"):
         JobRun(job).run()
 
 
-NOTHING = (torch.zeros(2, dtype=torch.float64),) * 2
-Memory = tuple[Tensor, Tensor]  # what an optimiser remembers, (2,) each
-Rule = Callable[[Tensor, Tensor, Memory, int], tuple[Tensor, Memory]]
+ZERO_STATE = (torch.zeros(2, dtype=torch.float64),) * 2
+OptimizerState = tuple[Tensor, Tensor]  # optimiser state, (2,) each
+Rule = Callable[[Tensor, Tensor, OptimizerState, int], tuple[Tensor, OptimizerState]]
 
 
-def momentum(x: Tensor, g: Tensor, memory: Memory, step: int) -> tuple[Tensor, Memory]:
+def momentum(x: Tensor, g: Tensor, memory: OptimizerState, step: int) -> tuple[Tensor, OptimizerState]:
     m = 0.9 * memory[0] + g
     return x - 0.01 * m, (m, m)
 
 
-def adamw(x: Tensor, g: Tensor, memory: Memory, step: int) -> tuple[Tensor, Memory]:
+def adamw(x: Tensor, g: Tensor, memory: OptimizerState, step: int) -> tuple[Tensor, OptimizerState]:
     m, v = 0.9 * memory[0] + 0.1 * g, 0.999 * memory[1] + 0.001 * g * g
     adapted = m / (1 - 0.9**step) / ((v / (1 - 0.999**step)).sqrt() + 1e-8)
     return x - 0.01 * (adapted + 0.1 * x), (m, v)
 
 
 class Quadratic(FakeWeights):
-    """SGD with momentum on a quadratic of its own for every pipeline, from the weights that the forward had."""
+    """SGD with momentum on a per-pipeline quadratic, with gradients taken at the forward's weights."""
 
     rule: ClassVar[Rule] = staticmethod(momentum)
 
@@ -231,7 +238,7 @@ class Quadratic(FakeWeights):
         super().__init__(seed, stage, pipeline)
         self.x, self._pipeline = torch.ones(2, dtype=torch.float64), pipeline
         self._kept: dict[int, Tensor] = {}
-        self._memory = NOTHING
+        self._memory = ZERO_STATE
 
     def forward(self, microbatch: int, *more: Any, **rest: Any) -> Any:
         self._kept[microbatch] = self.x
@@ -264,9 +271,9 @@ def final_weights(job: dict[str, Any], numbers: type[Quadratic] = Quadratic, **s
 
 @pytest.mark.parametrize("numbers", [Quadratic, Adaptive])
 @pytest.mark.parametrize("mean", [True, False])
-def test_waves_are_the_papers_recurrence(mean: bool, numbers: type[Quadratic]) -> None:
+def test_waves_match_the_papers_recurrence(mean: bool, numbers: type[Quadratic]) -> None:
     """One stage, D = 0: w(c + 1) = w(c) + sum over pipelines of the N updates that each makes from w(c)."""
-    w, memories = torch.ones(2, dtype=torch.float64), [NOTHING] * 3
+    w, memories = torch.ones(2, dtype=torch.float64), [ZERO_STATE] * 3
     for wave in range(5):
         updates = []
         for pipeline in range(3):
@@ -281,9 +288,9 @@ def test_waves_are_the_papers_recurrence(mean: bool, numbers: type[Quadratic]) -
 
 @pytest.mark.parametrize("allowed", [0, 1, inf])
 @pytest.mark.parametrize("stages", [1, 2, 3])
-def test_one_pipeline_is_pipedream(stages: int, allowed: float) -> None:
-    """The first stage of S takes each gradient at weights that are S - 1 updates old."""
-    history, memory = [torch.ones(2, dtype=torch.float64)], NOTHING
+def test_single_pipeline_equals_pipedream(stages: int, allowed: float) -> None:
+    """The first of S stages takes each gradient at weights that are S - 1 updates stale."""
+    history, memory = [torch.ones(2, dtype=torch.float64)], ZERO_STATE
     for update in range(50):
         old = history[max(0, update - (stages - 1))]
         x, memory = momentum(history[-1], gradient(old, 0), memory, update + 1)

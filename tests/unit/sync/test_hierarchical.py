@@ -1,4 +1,4 @@
-"""Teams: replicas that average gradients before every update are what one replica is with all their samples."""
+"""Hierarchical data parallelism (--team): a team that averages gradients acts as one replica with all its samples."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.integration.test_jobs import assert_close, final, heturun
 pytestmark = pytest.mark.forkable
 
 TEAMS, WEIGHTS, STEPS, RATE = 4, 40, 12, 0.1
-HOW: dict[str, dict[str, Any]] = {
+SYNC_OPTIONS: dict[str, dict[str, Any]] = {
     "d_psgd": {},
     "parallel_choco": {"compressor": "sign"},
     "parallel_choco_v": {"compressor": "random-k:0.25"},
@@ -38,13 +38,13 @@ HOW: dict[str, dict[str, Any]] = {
 
 
 def gradient(team: int, x: Tensor, step: int) -> Tensor:
-    """Of a team's whole batch, which has an optimum of its own."""
+    """Return the gradient of a team's whole batch; each team has a different optimum."""
     noise = torch.randn(WEIGHTS, generator=torch.Generator().manual_seed(100 * step + team), dtype=torch.float64)
     return x - team + 0.1 * noise
 
 
 def trained(size: int, **settings: Any) -> list[Tensor]:
-    """The weights of all replicas, whose gradients differ in a team and have that of the team as their mean."""
+    """Train and return all replicas' weights; members' gradients differ but average to their team's gradient."""
     syncs = [make_synchroniser(Settings(team=size, **settings)) for _ in range(TEAMS * size)]
     x = torch.linspace(-1, 1, WEIGHTS, dtype=torch.float64)
     for sync in syncs:
@@ -62,28 +62,28 @@ def trained(size: int, **settings: Any) -> list[Tensor]:
     return list(replicas.models.values())
 
 
-@pytest.mark.parametrize("name", HOW)
-def test_a_team_is_one_replica_with_all_its_samples(name: str) -> None:
-    alone = trained(1, sync=name, **HOW[name])
+@pytest.mark.parametrize("name", SYNC_OPTIONS)
+def test_team_equals_one_replica_with_the_combined_batch(name: str) -> None:
+    alone = trained(1, sync=name, **SYNC_OPTIONS[name])
     for size in (2, 3):
-        together = trained(size, sync=name, **HOW[name])
+        together = trained(size, sync=name, **SYNC_OPTIONS[name])
         for n, x in enumerate(together):
             assert torch.equal(x, together[n - n % size]), "mates agree bit for bit"
             torch.testing.assert_close(x, alone[n // size], rtol=0, atol=1e-5)
 
 
-def test_what_is_said_at_the_start_is_of_teams() -> None:
+def test_start_up_message_describes_the_topology_of_teams() -> None:
     said = make_synchroniser(Settings(sync="d_psgd", team=2)).says(1, 8)
     assert said == "4 teams of 2, ring of 4: spectral gap 0.667"
 
 
-def test_where_mates_may_be_apart_there_are_no_teams() -> None:
+def test_teams_are_rejected_for_algorithms_without_lockstep() -> None:
     for name in ("preduce", "adpsgd", "dist_sync"):
         with pytest.raises(UserError, match=f"--team 2 with --sync {name}: teams need an algorithm in which all rep"):
             make_synchroniser(Settings(sync=name, team=2))
 
 
-def test_mates_get_the_same_batches_to_do_a_part_of() -> None:
+def test_team_members_get_the_same_batch_indices() -> None:
     shares = WorkQueue(4, even=True, team=2)
     shares.begin(0, 10, 13)
     assert [[shares.ask(pipeline, k, 0.0) for k in range(3 - pipeline // 2)] for pipeline in range(4)] == [
@@ -95,8 +95,8 @@ def test_mates_get_the_same_batches_to_do_a_part_of() -> None:
 
 
 @pytest.mark.integration
-def test_a_job_of_teams_equals_one_of_single_workers(tmp_path: Path) -> None:
-    """The second has twice the batch; each team, and each worker there, has samples of its own."""
+def test_job_of_teams_equals_job_of_single_workers(tmp_path: Path) -> None:
+    """The single workers have twice the batch size; each team, like each single worker, has its own data shard."""
     options: dict[str, Any] = {
         "task": {"train_size": 44},
         "pipeline": "dp",
@@ -116,8 +116,8 @@ def test_a_job_of_teams_equals_one_of_single_workers(tmp_path: Path) -> None:
     assert_close(teams, single, 1e-5)
 
 
-class Remembering(FakeWeights):
-    """What the weights were before every update."""
+class RecordingWeights(FakeWeights):
+    """Fake weights that record their value before every update."""
 
     def __init__(self, *place: int) -> None:
         super().__init__(*place)
@@ -129,22 +129,22 @@ class Remembering(FakeWeights):
 
 
 @pytest.mark.parametrize("name", ["d-psgd", "ef-sgd"])
-def test_a_team_is_lost_and_comes_back_as_one(name: str) -> None:
-    """One of pipelines 2 and 3 is killed in the first epoch and started again; in the second they are mates again."""
+def test_team_is_lost_and_rejoins_as_a_unit(name: str) -> None:
+    """Pipeline 3 is killed in the first epoch and restarted; in the second it forms a team with pipeline 2 again."""
     case = Case.of(
         seed=1, sync=name, pipelines=6, team=2, samples=240, epochs=3, faults=(Fault(0.02, "killed", 3, 0, 0.01),)
     )
-    run = JobRun(replace(case.job, numbers=Remembering)).run()
+    run = JobRun(replace(case.job, numbers=RecordingWeights)).run()
     assert not run.unfinished() and {worker.ended for worker in run.workers.values()} == {"finished"}
     assert run.workers[0, 0].elastic_group.lost == [2, 3] and run.workers[3, 0].incarnation == 1
     assert all(run.done[batch_index] for batch_index in range(run.segments.batch_indices(2)[1]))
     for first in (0, 2, 4):
-        mates = [cast(Remembering, run.workers[pipeline, 0].numbers).before for pipeline in (first, first + 1)]
+        mates = [cast(RecordingWeights, run.workers[pipeline, 0].numbers).before for pipeline in (first, first + 1)]
         since = min(map(len, mates))
         assert since > 20 and mates[0][-since:] == mates[1][-since:]
 
 
-def test_who_is_left_of_a_team_waits_for_its_mate_until_the_others_have_finished() -> None:
+def test_surviving_member_waits_for_its_team_until_the_job_ends() -> None:
     case = Case.of(
         seed=1, sync="choco", pipelines=6, team=2, samples=240, epochs=2, faults=(Fault(0.02, "killed", 2, 0, inf),)
     )
@@ -157,7 +157,7 @@ def test_who_is_left_of_a_team_waits_for_its_mate_until_the_others_have_finished
 
 @pytest.mark.integration
 @thorough
-def test_a_team_of_processes_comes_back_when_its_lost_member_is_started_again(tmp_path: Path) -> None:
+def test_team_of_processes_rejoins_after_its_lost_member_restarts(tmp_path: Path) -> None:
     with tiny_job(tmp_path, pipelines=4, restarts=1, epoch_s=120.0, sync="d_psgd", team=2) as job:
         job.wait_for_updates(5, within_s=90)
         killed = job.kill(3)

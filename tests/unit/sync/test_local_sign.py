@@ -1,4 +1,4 @@
-"""Local SGD with signs: everybody goes the same way, and finds back to it."""
+"""Local SGD with sign compression: replicas apply the same update and recover from a missed exchange."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SIZE, H = 48, 2
 NAMES = ("local_sign_sgd", "local_ef_sign_sgd")
 
 
-def three(name: str, x: Tensor) -> tuple[list[Synchroniser], Replicas]:
+def three_replicas(name: str, x: Tensor) -> tuple[list[Synchroniser], Replicas]:
     syncs = [make_synchroniser(Settings(sync=name, local_steps=H)) for _ in range(3)]
     for sync in syncs:
         sync.begin(x, PARTS)
@@ -35,15 +35,15 @@ def three(name: str, x: Tensor) -> tuple[list[Synchroniser], Replicas]:
 
 
 def gradient_of(x: Tensor, worker: int, step: int) -> Tensor:
-    """Of a least-squares problem that every worker draws anew; nothing between the parameters."""
+    """Return the gradient of a least-squares problem drawn per worker and step; zero in the padding."""
     a, b = vector(8 * SIZE, worker, step).view(8, SIZE).double(), vector(8, worker, step, 1).double()
     g = a.T @ (a @ x - b) / 8
     g[20:32], g[42:] = 0, 0
     return g
 
 
-def papers(steps: int, rate: float, *, feedback: bool) -> Any:
-    """x of three workers after local steps, signs of their differences, and perhaps a memory of what those left out."""
+def reference_local_sign(steps: int, rate: float, *, feedback: bool) -> Any:
+    """Return three workers' weights under local SGD with sign-compressed deltas and optional error feedback."""
     anchor, x, errors = np.zeros(SIZE), np.zeros((3, SIZE)), np.zeros((3, SIZE))
     for step in range(1, steps + 1):
         x = x - rate * np.stack([gradient_of(torch.from_numpy(x[i]), i, step).numpy() for i in range(3)])
@@ -60,24 +60,24 @@ def papers(steps: int, rate: float, *, feedback: bool) -> Any:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_it_is_the_recurrence(name: str) -> None:
-    (syncs, replicas), rate = three(name, torch.zeros(SIZE, dtype=torch.float64)), 0.02
+def test_fifty_steps_match_the_reference(name: str) -> None:
+    (syncs, replicas), rate = three_replicas(name, torch.zeros(SIZE, dtype=torch.float64)), 0.02
     for step in range(1, 51):
         for worker, x in replicas.models.items():
             replicas.models[worker] = x - rate * gradient_of(x, worker, step)
         replicas.mix(syncs, step, rate)
         assert replicas.equal == (step % H == 0)
-    expected = torch.from_numpy(papers(50, rate, feedback="ef" in name))
+    expected = torch.from_numpy(reference_local_sign(50, rate, feedback="ef" in name))
     torch.testing.assert_close(
         torch.stack(list(replicas.models.values())), expected, rtol=0, atol=1e-5
-    )  # float32 sizes
+    )  # scales travel as float32
     assert replicas.models[0].norm() > 0.1
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_whoever_has_missed_an_exchange_finds_back(name: str) -> None:
-    """One has an old anchor: all take the mean, and signs do again for the next exchange."""
-    syncs, replicas = three(name, torch.zeros(SIZE))
+def test_stale_anchor_triggers_a_full_average(name: str) -> None:
+    """After the full average, the next exchange is compressed again."""
+    syncs, replicas = three_replicas(name, torch.zeros(SIZE))
     syncs[1].load_state({ANCHOR: vector(SIZE, 7)})
     for worker in range(3):
         replicas.models[worker] = vector(SIZE, worker)
@@ -90,8 +90,8 @@ def test_whoever_has_missed_an_exchange_finds_back(name: str) -> None:
     assert replicas.equal and len((mean - replicas.models[0])[:20].unique()) < 5, "one size for a parameter"
 
 
-def test_a_lost_member_leaves_the_others_with_their_own_weights_and_memories() -> None:
-    syncs, replicas = three(NAMES[1], torch.zeros(SIZE))
+def test_lost_peer_leaves_local_weights_and_state_unchanged() -> None:
+    syncs, replicas = three_replicas(NAMES[1], torch.zeros(SIZE))
     replicas.models = {worker: vector(SIZE, worker) for worker in range(3)}
     replicas.mix(syncs, H)
     before = [{name: tensor.clone() for name, tensor in sync.state().items()} for sync in syncs]
@@ -103,9 +103,9 @@ def test_a_lost_member_leaves_the_others_with_their_own_weights_and_memories() -
         assert all(torch.equal(sync.state()[name], old[name]) for name in old)
 
 
-def test_what_follows_the_weights_is_averaged() -> None:
-    """Statistics have no direction in which they go."""
-    syncs, replicas = three(NAMES[0], torch.zeros(SIZE))
+def test_state_appended_to_the_weights_is_averaged_uncompressed() -> None:
+    """Running statistics have no update direction to take the sign of."""
+    syncs, replicas = three_replicas(NAMES[0], torch.zeros(SIZE))
     replicas.models = {
         worker: torch.cat([vector(SIZE, worker), torch.full((3,), float(worker))]) for worker in range(3)
     }
@@ -114,7 +114,7 @@ def test_what_follows_the_weights_is_averaged() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64])
-def test_a_fingerprint_tells_the_last_bit(dtype: torch.dtype) -> None:
+def test_fingerprint_detects_a_change_in_the_last_bit(dtype: torch.dtype) -> None:
     x = vector(1000).to(dtype)
     other = x.clone()
     other[500] *= 1 + torch.finfo(dtype).eps
@@ -123,7 +123,7 @@ def test_a_fingerprint_tells_the_last_bit(dtype: torch.dtype) -> None:
 
 @pytest.mark.integration
 @thorough
-def test_a_job_sends_less(tmp_path: Path) -> None:
+def test_job_sends_fewer_bytes_than_local_sgd(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 160}, "batch_size": 4, "epochs": 1, "local_steps": 2}
     options |= {"launcher": "threads", "pipeline": "dp", "microbatches": None}
     for name in ("local_sgd", "local_ef_sign_sgd"):

@@ -28,7 +28,7 @@ RUN: dict[str, Any] = {
 
 
 def reference(*, before: bool, nesterov: bool = False, no_decay_norm_bias: bool = False) -> dict[str, Tensor]:
-    """The weights after an epoch of scaled-sign SGD with error feedback."""
+    """Return the weights after an epoch of scaled-sign SGD with error feedback."""
     model, data = tiny_task().model, Points.make(SAMPLES, 1)
     network = build_whole(model, 0)
     errors: dict[Any, Tensor] = {}
@@ -89,6 +89,6 @@ def test_each_replica_resumes_with_its_own_momentum(tmp_path: Path) -> None:
     ("values", "needs"),
     [({"sync": "dgc"}, "--sync ef_sgd"), ({"sync": "ef_sgd", "optimizer": "adamw"}, "--optimizer sgd")],
 )
-def test_the_order_is_refused_where_it_would_do_nothing(values: dict[str, Any], needs: str) -> None:
+def test_momentum_order_is_rejected_where_it_has_no_effect(values: dict[str, Any], needs: str) -> None:
     with pytest.raises(UserError, match=f"^--momentum-order needs {needs}$"):
         Settings(momentum_order="before", **values)

@@ -1,4 +1,4 @@
-"""MoTEF and BEER: fifty steps are those of the paper, and replicas with other data reach the optimum of all."""
+"""MoTEF and BEER: agreement with the paper, and convergence to the global optimum on non-IID data."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ STEPS, GAMMA = 50, 0.3
 W = ring()
 
 
-def of_the_paper(compress: Compressing, follow: float) -> Rows:
-    """Islamov et al. 2025, algorithm 1; where all begin, the first messages are whole."""
+def reference_motef(compress: Compressing, follow: float) -> Rows:
+    """Islamov et al. 2025, algorithm 1, with the first messages uncompressed."""
     x = start()
     m = v = k = follow * gradients(x, 1)
     h = x = x - RATE * v
@@ -40,7 +40,7 @@ def of_the_paper(compress: Compressing, follow: float) -> Rows:
 
 
 def train(trained: Trained, steps: range, rate: float, *, noise: bool = True) -> Trained:
-    """As a job does: gradients are combined, the optimiser makes its update, weights are mixed."""
+    """Run steps in the order of a job: combine gradients, update, mix weights."""
     for step in steps:
         found = torch.from_numpy(gradients(trained.x, step if noise else 1))
         moves = trained.replicas.combine(trained.syncs, list(found), step)
@@ -51,22 +51,22 @@ def train(trained: Trained, steps: range, rate: float, *, noise: bool = True) ->
 
 @pytest.mark.parametrize("compressor", COMPRESSORS)
 @pytest.mark.parametrize(("name", "follow"), [("motef", 0.1), ("beer", 1.0)])
-def test_fifty_steps_are_those_of_the_paper(name: str, follow: float, compressor: str) -> None:
+def test_fifty_steps_match_the_reference(name: str, follow: float, compressor: str) -> None:
     ours = train(make_replicas(sync=name, compressor=compressor, consensus_stepsize=GAMMA), range(1, STEPS + 1), RATE).x
-    np.testing.assert_allclose(ours, of_the_paper(COMPRESSORS[compressor], follow), atol=1e-5)
+    np.testing.assert_allclose(ours, reference_motef(COMPRESSORS[compressor], follow), atol=1e-5)
     assert np.abs(ours - start()).max() > 0.1, "it has learnt something"
 
 
-def test_lambda_is_the_papers() -> None:
+def test_motef_lambda_matches_the_reference_and_is_range_checked() -> None:
     trained = make_replicas(sync="motef", compressor="sign", consensus_stepsize=GAMMA, motef_lambda=0.02)
     ours = train(trained, range(1, STEPS + 1), RATE).x
-    np.testing.assert_allclose(ours, of_the_paper(COMPRESSORS["sign"], 0.02), atol=1e-5)
+    np.testing.assert_allclose(ours, reference_motef(COMPRESSORS["sign"], 0.02), atol=1e-5)
     with pytest.raises(UserError, match=r"^--motef-lambda 1\.5: expected a number above 0 and up to 1"):
         make_replicas(sync="motef", motef_lambda=1.5)
 
 
 @pytest.mark.parametrize("name", ["motef", "beer"])
-def test_without_updates_the_mean_is_kept(name: str) -> None:
+def test_gossip_without_updates_preserves_the_mean(name: str) -> None:
     trained, x = make_replicas(sync=name, compressor="sign"), apart()
     trained.replicas.models = dict(enumerate(torch.from_numpy(x.copy())))
     train(trained, range(1, 101), 0.0)
@@ -75,8 +75,8 @@ def test_without_updates_the_mean_is_kept(name: str) -> None:
 
 
 @thorough
-def test_all_reach_the_optimum_of_all_where_choco_stays_apart() -> None:
-    """The noise is the same in every step, and so a part of each replica's data."""
+def test_beer_reaches_the_global_optimum_where_choco_does_not() -> None:
+    """The noise is the same in every step, so it acts as a difference between the replicas' data."""
     zero, slope = np.zeros((1, REPLICAS, start().shape[1])), []
     for column in np.eye(start().shape[1]):
         slope.append((gradients(np.tile(column, (REPLICAS, 1)), 1) - gradients(zero[0], 1)).mean(0))

@@ -1,4 +1,4 @@
-"""Users' synchronisers: those written against the interface of release 1cac1df, and minimal ones."""
+"""Synchroniser plugins: those written against the interface of release 1cac1df, and minimal ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pipeline.sync.plugin import MEMBERS, complete_plugin
 from pipeline.sync.protocol import ERROR, BaseSynchroniser, FullSynchroniser, Synchroniser
 from tests.helpers.threaded_jobs import train_here
 
-# Every class of these files averages over all replicas after (or before) every update.
+# Every class in the plugin sources below averages over all replicas at every update.
 RELEASED = """
 from pathlib import Path
 
@@ -111,7 +111,7 @@ def averaged(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Tensor]:
 
 
 @pytest.mark.parametrize("name", ["FromBase", "FromBuiltIn", "MemberByMember", "FromProtocol"])
-def test_a_released_synchroniser_trains_and_its_overrides_are_called(
+def test_plugin_for_the_released_interface_trains_and_its_overrides_are_called(
     tmp_path: Path, averaged: dict[str, Tensor], name: str
 ) -> None:
     weights = train(tmp_path, sync=plugin(tmp_path, RELEASED, name), checkpoint=str(tmp_path / "checkpoint"))
@@ -142,7 +142,7 @@ def test_a_complete_synchroniser_is_not_wrapped() -> None:
     assert complete_plugin(sync, name="mine") is sync
 
 
-def test_declarations_inherited_from_a_protocol_give_way_to_defaults() -> None:
+def test_defaults_replace_stubs_inherited_from_a_protocol() -> None:
     sync = complete_plugin(with_members("mix", bases=(Synchroniser,)), name="mine")
     assert (sync.timing, sync.scope(1), sync.notes()) == ("blocking", "", {})
 
@@ -165,6 +165,6 @@ def test_defaults_see_the_members_of_the_plugin() -> None:
         (with_members("mix", "values"), "has `values` but no `load_values`"),
     ],
 )
-def test_half_a_protocol_is_rejected(mine: object, expected: str) -> None:
+def test_partly_implemented_protocol_is_rejected(mine: object, expected: str) -> None:
     with pytest.raises(UserError, match=f"^--sync mine .*{expected}"):
         complete_plugin(mine, name="mine")

@@ -1,4 +1,4 @@
-"""PowerSGD: thin matrices stand for gradients, and nothing is lost by it."""
+"""PowerSGD: low-rank gradient compression with error feedback."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PARTS = (Part("conv", Size((6, 2, 4)), 0), Part("bias", Size((6,)), 48), Part("l
 SIZE, RANK = 128, 2
 
 
-def three(rank: int = RANK) -> list[PowerSgd]:
+def three_synchronisers(rank: int = RANK) -> list[PowerSgd]:
     syncs = [PowerSgd(LowRank(rank), seed=3) for _ in range(3)]
     for sync in syncs:
         sync.begin(torch.zeros(SIZE), PARTS)
@@ -37,7 +37,7 @@ def three(rank: int = RANK) -> list[PowerSgd]:
 
 
 def gradient_of(x: Tensor, worker: int, step: int) -> Tensor:
-    """Of a least-squares problem that every worker draws anew; nothing between the parameters."""
+    """Return the gradient of a least-squares problem drawn per worker and step; zero in the padding."""
     a, b = vector(20 * SIZE, worker, step).view(20, SIZE).double(), vector(20, worker, step, 1).double()
     g = a.T @ (a @ x - b) / 20
     places = torch.zeros(SIZE, dtype=torch.bool)
@@ -46,8 +46,8 @@ def gradient_of(x: Tensor, worker: int, step: int) -> Tensor:
     return g * places
 
 
-def papers(q: dict[str, Any], steps: int, rate: float) -> Any:
-    """Algorithms 1 and 2 with an optimiser without momentum: e = M - P Q^T, with the Q that all share."""
+def reference_powersgd(q: dict[str, Any], steps: int, rate: float) -> Any:
+    """Run the paper's algorithms 1 and 2 without momentum: e = M - P Q^T, with Q shared by all workers."""
     x, errors = np.zeros(SIZE), np.zeros((3, SIZE))
     for step in range(1, steps + 1):
         given = np.stack([gradient_of(torch.from_numpy(x), worker, step).numpy() for worker in range(3)])
@@ -66,12 +66,12 @@ def papers(q: dict[str, Any], steps: int, rate: float) -> Any:
     return x, errors
 
 
-def test_it_is_the_papers_recurrence() -> None:
-    chance = np.random.default_rng(0)
-    q = {"conv": chance.standard_normal((8, RANK)), "linear": chance.standard_normal((9, RANK))}
+def test_fifty_steps_match_the_reference() -> None:
+    rng = np.random.default_rng(0)
+    q = {"conv": rng.standard_normal((8, RANK)), "linear": rng.standard_normal((9, RANK))}
     start = torch.zeros(SIZE, dtype=torch.float64)
     start[:16], start[64:82] = torch.from_numpy(q["conv"].T.ravel()), torch.from_numpy(q["linear"].T.ravel())
-    syncs, x, rate = three(), torch.zeros(SIZE, dtype=torch.float64), 0.02
+    syncs, x, rate = three_synchronisers(), torch.zeros(SIZE, dtype=torch.float64), 0.02
     for sync in syncs:
         sync.load_state({START: start})
     replicas = Replicas([x] * 3)
@@ -79,27 +79,27 @@ def test_it_is_the_papers_recurrence() -> None:
         combined = replicas.combine(syncs, [gradient_of(x, worker, step) for worker in range(3)], step)
         assert all(torch.equal(each, combined[0]) for each in combined)
         x = x - rate * combined[0]
-    expected, errors = papers(q, 50, rate)
+    expected, errors = reference_powersgd(q, 50, rate)
     torch.testing.assert_close(x, torch.from_numpy(expected), rtol=0, atol=1e-9)
     own = torch.stack([sync.state()[ERROR] for sync in syncs])
     torch.testing.assert_close(own.mean(0), torch.from_numpy(errors.mean(0)), rtol=0, atol=1e-8)
     assert float(x.norm()) > 0.1 and float(own.norm()) < np.linalg.norm(errors), "each memory stays small"
 
 
-def test_what_is_left_out_comes_later() -> None:
-    """All that was combined, and the mean of the memories, is the sum of the mean gradients."""
-    syncs, replicas = three(), Replicas([torch.zeros(SIZE)] * 3)
+def test_error_feedback_conserves_the_gradient_sum() -> None:
+    """The applied gradients plus the mean residual equal the sum of the mean gradients."""
+    syncs, replicas = three_synchronisers(), Replicas([torch.zeros(SIZE)] * 3)
     given, used = torch.zeros(SIZE), torch.zeros(SIZE)
     for step in range(1, 20):
         gradients = [gradient_of(torch.zeros(SIZE).double(), worker, step).float() for worker in range(3)]
         given += torch.stack(gradients).mean(0)
         used += replicas.combine(syncs, gradients, step)[0]
-    memories = torch.stack([sync.state()[ERROR] for sync in syncs]).mean(0)
-    assert float(memories.norm()) > 1
-    torch.testing.assert_close(used + memories, given, rtol=0, atol=1e-4)
+    residuals = torch.stack([sync.state()[ERROR] for sync in syncs]).mean(0)
+    assert float(residuals.norm()) > 1
+    torch.testing.assert_close(used + residuals, given, rtol=0, atol=1e-4)
 
 
-def test_columns_are_at_right_angles_and_what_says_nothing_new_is_left_out() -> None:
+def test_orthonormalisation_zeroes_linearly_dependent_columns() -> None:
     a, b = vector(37, 1).double(), vector(37, 2).double()
     found = orthonormal(torch.stack([torch.stack([a, 2 * a, b, 0 * a], 1), vector(148, 3).double().view(37, 4)]))
     expected = torch.stack([torch.diag(torch.tensor([1.0, 0.0, 1.0, 0.0])), torch.eye(4)]).double()
@@ -107,17 +107,17 @@ def test_columns_are_at_right_angles_and_what_says_nothing_new_is_left_out() -> 
     torch.testing.assert_close(found[0, :, 0], a / a.norm())
 
 
-def test_a_gradient_of_nothing_does_not_silence_a_parameter() -> None:
-    """Its Q is 0 then; from the next gradient on, a product of two columns, all of it is there."""
-    syncs, replicas = three(), Replicas([torch.zeros(SIZE)] * 3)
+def test_parameter_recovers_after_a_zero_gradient() -> None:
+    """A zero gradient makes Q zero; the next gradient, of rank one, must still be reproduced in full."""
+    syncs, replicas = three_synchronisers(), Replicas([torch.zeros(SIZE)] * 3)
     nothing, something = torch.zeros(SIZE), torch.zeros(SIZE)
     something[64:127] = torch.outer(vector(7, 1), vector(9, 2)).flatten()
     assert not replicas.combine(syncs, [nothing] * 3, 1)[0].any()
     torch.testing.assert_close(replicas.combine(syncs, [something] * 3, 2)[0], something)
 
 
-def test_a_lost_member_leaves_the_others_with_their_own_gradients_and_memories() -> None:
-    syncs, replicas = three(), Replicas([torch.zeros(SIZE)] * 3)
+def test_lost_peer_leaves_local_gradients_and_state_unchanged() -> None:
+    syncs, replicas = three_synchronisers(), Replicas([torch.zeros(SIZE)] * 3)
     gradients = [vector(SIZE, worker) for worker in range(3)]
     replicas.combine(syncs, gradients, 1)
     before = [{name: tensor.clone() for name, tensor in sync.state().items()} for sync in syncs]
@@ -127,8 +127,8 @@ def test_a_lost_member_leaves_the_others_with_their_own_gradients_and_memories()
         assert old.keys() == sync.remembers and all(torch.equal(sync.state()[name], old[name]) for name in old)
 
 
-def test_whoever_is_alone_uses_all_that_it_has() -> None:
-    sync = three()[0]
+def test_single_replica_applies_gradient_and_residual_uncompressed() -> None:
+    sync = three_synchronisers()[0]
     sync.load_state({ERROR: torch.ones(SIZE)})
     assert torch.equal(
         Replicas([torch.zeros(SIZE)]).combine([sync], [torch.ones(SIZE)], 1)[0], torch.full((SIZE,), 2.0)
@@ -136,8 +136,8 @@ def test_whoever_is_alone_uses_all_that_it_has() -> None:
     assert not sync.state()[ERROR].any()
 
 
-def test_it_goes_on_from_its_state_as_if_nothing_had_been() -> None:
-    syncs, later, replicas = three(), three(), Replicas([torch.zeros(SIZE)] * 3)
+def test_state_round_trip_gives_the_same_next_update() -> None:
+    syncs, later, replicas = three_synchronisers(), three_synchronisers(), Replicas([torch.zeros(SIZE)] * 3)
     for step in range(1, 4):
         replicas.combine(syncs, [vector(SIZE, worker, step) for worker in range(3)], step)
     for sync, other in zip(syncs, later, strict=True):
@@ -147,14 +147,14 @@ def test_it_goes_on_from_its_state_as_if_nothing_had_been() -> None:
     assert torch.equal(replicas.combine(syncs, gradients, 4)[0], replicas.combine(later, gradients, 4)[0])
 
 
-def test_other_compressors_are_refused() -> None:
+def test_other_compressors_are_rejected() -> None:
     with pytest.raises(UserError, match=r"^--compressor sign with --sync powersgd: .*; give low-rank:RANK$"):
         make_synchroniser(Settings(sync="powersgd", compressor="sign"))
 
 
 @pytest.mark.integration
 @thorough
-def test_replicas_of_a_job_stay_equal_and_send_less(tmp_path: Path) -> None:
+def test_job_keeps_replicas_equal_and_sends_fewer_bytes(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 80}, "batch_size": 4, "epochs": 1, "consensus_every": 1}
     options |= {"launcher": "threads", "pipeline": "dp", "microbatches": None}
     heturun(tmp_path / "whole", "local_1x2", sync="ef_sgd", compressor="none", **options)

@@ -1,4 +1,4 @@
-"""RelaySGD: fifty steps are those of the paper, and replicas agree as soon as the tree is wide."""
+"""RelaySGD: agreement with the paper, and exact averaging after as many steps as the tree's diameter."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.unit.sync.test_gossip import apart
 STEPS = 50
 
 
-def relayed(trees: list[list[list[int]]]) -> Rows:
-    """Vogels et al. 2021, algorithm 1, edge by edge; as many equal parts of the weights as there are trees."""
+def reference_relaysum(trees: list[list[list[int]]]) -> Rows:
+    """Vogels et al. 2021, algorithm 1, edge by edge, with the weights split evenly between the trees."""
     n, x = REPLICAS, start()
     parts = np.array_split(np.arange(x.shape[1]), len(trees))
     m = [
@@ -40,17 +40,17 @@ def relayed(trees: list[list[list[int]]]) -> Rows:
 CHAIN = [[k for k in (i - 1, i + 1) if 0 <= k < REPLICAS] for i in range(REPLICAS)]
 STAR = [list(range(1, REPLICAS)), *([0] for _ in range(1, REPLICAS))]
 LEFT = [[1], [0, 2, 3], [1], [1, 5, 7], [5], [3, 4, 6], [5], [3]]
-TURNED = [[7 - k for k in near] for near in reversed(LEFT)]
+MIRRORED = [[7 - k for k in near] for near in reversed(LEFT)]
 
 
-@pytest.mark.parametrize(("topology", "trees"), [(None, [CHAIN]), ("star", [STAR]), ("binary-trees", [LEFT, TURNED])])
-def test_fifty_steps_are_those_of_the_paper(topology: str | None, trees: list[list[list[int]]]) -> None:
+@pytest.mark.parametrize(("topology", "trees"), [(None, [CHAIN]), ("star", [STAR]), ("binary-trees", [LEFT, MIRRORED])])
+def test_fifty_steps_match_the_reference(topology: str | None, trees: list[list[list[int]]]) -> None:
     ours = make_replicas(sync="relaysum", topology=topology).run_steps(range(1, STEPS + 1)).x
-    np.testing.assert_allclose(ours, relayed(trees), atol=1e-10)
+    np.testing.assert_allclose(ours, reference_relaysum(trees), atol=1e-10)
     assert np.abs(ours - start()).max() > 0.1, "it has learnt something"
 
 
-def test_weights_that_stay_are_averaged_exactly_after_as_many_steps_as_the_tree_is_wide() -> None:
+def test_constant_weights_are_averaged_exactly_after_diameter_steps() -> None:
     """Every step begins from the same weights, as in the paper's figure 2."""
     trained, x = make_replicas(sync="relaysum", topology="chain"), apart()
     for step in range(1, REPLICAS):
@@ -60,6 +60,6 @@ def test_weights_that_stay_are_averaged_exactly_after_as_many_steps_as_the_tree_
         assert exact == (step == REPLICAS - 1)
 
 
-def test_a_graph_with_a_way_round_is_refused() -> None:
+def test_graph_with_a_cycle_is_rejected() -> None:
     with pytest.raises(UserError, match=r"RelaySGD needs .*a tree; for 8 replicas use .*chain"):
         make_synchroniser(Settings(sync="relaysum", topology="ring")).says(1, 8)

@@ -1,4 +1,4 @@
-"""SGP and OSGP: fifty steps are those of the paper, and sums of x and w are kept where the graph keeps no mean."""
+"""SGP and OSGP: agreement with the paper, and push-sum invariants on graphs that are not doubly stochastic."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ pytestmark = pytest.mark.forkable
 
 STEPS = 50
 EYE = np.eye(REPLICAS)
-HEARD = {0: [1, 3], 1: [2], 2: [3], 3: [4, 6], 4: [5], 5: [6, 0], 6: [7], 7: [0]}  # who gives -> who hears it
+OUT_NEIGHBOURS = {0: [1, 3], 1: [2], 2: [3], 3: [4, 6], 4: [5], 5: [6, 0], 6: [7], 7: [0]}  # sender -> receivers
 
 
-def one_way() -> Rows:
-    """Everybody divides what it has between itself and those who hear it: columns sum to 1."""
+def directed_matrix() -> Rows:
+    """Return the column-stochastic matrix in which each node splits its mass between itself and its receivers."""
     a = np.zeros((REPLICAS, REPLICAS))
-    for node, listeners in HEARD.items():
-        a[[node, *listeners], node] = 1 / (1 + len(listeners))
+    for node, receivers in OUT_NEIGHBOURS.items():
+        a[[node, *receivers], node] = 1 / (1 + len(receivers))
     return a
 
 
-GRAPHS = {  # by turns
-    "one-way": [one_way()],
+GRAPHS = {  # mixing matrices, used in rotation
+    "one-way": [directed_matrix()],
     "exponential": [(EYE + sum(np.roll(EYE, step, 0) for step in (1, 2, 4))) / 4],
     "one-peer-exponential": [(EYE + np.roll(EYE, step, 0)) / 2 for step in (1, 2, 4)],
 }
@@ -43,7 +43,7 @@ def topology(graph: str, folder: Path) -> str:
     if graph != "one-way":
         return graph
     file = folder / "edges.txt"
-    file.write_text("".join(f"{node} > {other}\n" for node, listeners in HEARD.items() for other in listeners))
+    file.write_text("".join(f"{node} > {other}\n" for node, receivers in OUT_NEIGHBOURS.items() for other in receivers))
     return str(file)
 
 
@@ -52,7 +52,7 @@ def push_weights(trained: Trained) -> list[float]:
 
 
 @pytest.mark.parametrize("graph", GRAPHS)
-def test_fifty_steps_are_those_of_the_paper(graph: str, tmp_path: Path) -> None:
+def test_fifty_steps_match_the_reference(graph: str, tmp_path: Path) -> None:
     """Assran et al. 2019, algorithm 1."""
     x = z = start()
     w = np.ones((REPLICAS, 1))
@@ -68,7 +68,7 @@ def test_fifty_steps_are_those_of_the_paper(graph: str, tmp_path: Path) -> None:
 
 
 def run_delayed_steps(trained: Trained, steps: range, tau: int) -> Trained:
-    """What is pushed is taken up after tau updates, and has what they did added."""
+    """Train with each push applied tau updates late, adding the local updates made in between."""
     for first in steps[::tau]:
         held, x = dict(trained.replicas.models), trained.x
         for step in range(first, first + tau):
@@ -81,9 +81,7 @@ def run_delayed_steps(trained: Trained, steps: range, tau: int) -> Trained:
 
 @pytest.mark.parametrize("tau", [1, 3])
 @pytest.mark.parametrize("graph", GRAPHS)
-def test_what_is_pushed_beside_updates_has_gradients_that_are_tau_steps_old(
-    graph: str, tau: int, tmp_path: Path
-) -> None:
+def test_osgp_matches_the_reference_with_a_delay_of_tau_steps(graph: str, tau: int, tmp_path: Path) -> None:
     x = z = start()
     w = np.ones((REPLICAS, 1))
     for push in range(16):
@@ -99,7 +97,7 @@ def test_what_is_pushed_beside_updates_has_gradients_that_are_tau_steps_old(
     assert np.abs(z - start()).max() > 0.1, "it has learnt something"
 
 
-def test_what_nobody_trains_keeps_its_sums_and_all_come_to_the_mean(tmp_path: Path) -> None:
+def test_push_sum_conserves_mass_and_converges_to_the_mean(tmp_path: Path) -> None:
     x, trained = apart(), make_replicas(sync="sgp", topology=topology("one-way", tmp_path))
     trained.replicas.models = dict(enumerate(torch.from_numpy(x.copy())))
     for step in range(1, 101):
@@ -110,7 +108,7 @@ def test_what_nobody_trains_keeps_its_sums_and_all_come_to_the_mean(tmp_path: Pa
     np.testing.assert_allclose(trained.x, np.tile(x.mean(0), (REPLICAS, 1)), atol=1e-6)
 
 
-def test_at_a_stop_all_have_what_the_gradients_of_all_have_made(tmp_path: Path) -> None:
+def test_settle_gives_the_weights_of_the_mean_gradients(tmp_path: Path) -> None:
     trained, expected = make_replicas(sync="sgp", topology=topology("one-way", tmp_path)), start()[0]
     for step in range(1, 20):
         expected = expected - RATE * gradients(trained.x, step).mean(0)
@@ -120,8 +118,8 @@ def test_at_a_stop_all_have_what_the_gradients_of_all_have_made(tmp_path: Path) 
     assert np.abs(trained.x.mean(0) - expected).max() > 1e-4, "z alone would not tell"
 
 
-def test_what_goes_with_the_weights_stays_a_mean(tmp_path: Path) -> None:
-    """Running statistics that are equal everywhere stay so, though rows do not sum to 1."""
+def test_state_appended_to_the_weights_is_debiased_too(tmp_path: Path) -> None:
+    """Running statistics that are equal on all replicas stay so, although the rows do not sum to 1."""
     trained = make_replicas(sync="sgp", topology=topology("one-way", tmp_path))
     trained.replicas.models = {n: torch.cat([x, x.new_tensor([3.0])]) for n, x in trained.replicas.models.items()}
     for step in range(1, 20):
@@ -131,7 +129,7 @@ def test_what_goes_with_the_weights_stays_a_mean(tmp_path: Path) -> None:
     np.testing.assert_allclose(trained.x[:, -1], 3.0)
 
 
-def test_a_graph_in_which_news_does_not_reach_everybody_is_refused_in_one_line(tmp_path: Path) -> None:
+def test_graph_that_is_not_strongly_connected_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "edges.txt"
     file.write_text("0 1\n1 > 2\n")
     with pytest.raises(UserError) as error:
@@ -140,8 +138,8 @@ def test_a_graph_in_which_news_does_not_reach_everybody_is_refused_in_one_line(t
 
 
 @pytest.mark.integration
-def test_a_job_of_processes_pushes_beside_its_updates(tmp_path: Path) -> None:
-    """In a graph where w does not stay 1; two updates for every push."""
+def test_osgp_job_overlaps_pushes_with_updates(tmp_path: Path) -> None:
+    """The push-sum weight w does not stay 1 on this graph; there are two updates per push."""
     file = tmp_path / "edges.txt"
     file.write_text("0 > 1\n1 > 2\n2 > 0\n0 > 2\n")
     options: dict[str, Any] = {"task": {"train_size": 72}, "batch_size": 4, "pipeline": "dp", "microbatches": None}

@@ -1,4 +1,4 @@
-"""Signum by majority vote: the paper's recurrence, few bits, and nobody who shouts louder than others."""
+"""Signum with majority vote: agreement with the paper, one bit per element, and robustness to outliers."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ def voted(syncs: list[Signum], gradients: list[Tensor], step: int = 1) -> list[T
 
 @pytest.mark.parametrize("replicas", [REPLICAS, REPLICAS - 1])
 @pytest.mark.parametrize("name", ["signum", "sign_sgd"])
-def test_fifty_steps_are_those_of_the_paper(replicas: int, name: str) -> None:
-    """Bernstein et al. 2019, algorithm 1, also where votes are equal; one state is saved and loaded on the way.
+def test_fifty_steps_match_the_reference(replicas: int, name: str) -> None:
+    """Bernstein et al. 2019, algorithm 1, including tied votes; one replica's state is saved and loaded halfway.
 
-    sign_sgd is ChocoSGD's without --majority_vote.
+    sign_sgd is ChocoSGD's variant without --majority_vote.
     """
     syncs = [make_synchroniser(Settings(sync=name)) for _ in range(replicas)]
     ours, expected, m = torch.from_numpy(start(replicas)), start(replicas), np.zeros((replicas, WEIGHTS))
@@ -49,44 +49,46 @@ def test_fifty_steps_are_those_of_the_paper(replicas: int, name: str) -> None:
     assert (ties > 0) == (replicas % 2 == 0)
 
 
-def test_a_minority_changes_nothing_however_loud_it_is() -> None:
-    """Two of five send the opposite, a million times as large; a mean would follow them."""
+def test_minority_with_huge_gradients_is_outvoted() -> None:
+    """Two of five replicas send the opposite gradient, a million times as large, which would dominate a mean."""
     honest = torch.randn(40, generator=torch.Generator().manual_seed(0))
     combined = voted([Signum() for _ in range(5)], [honest, -1e6 * honest, honest, -1e6 * honest, honest])
     assert all(torch.equal(each, honest.sign()) for each in combined)
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3])
-def test_weights_without_a_gradient_stay_where_they_are(replicas: int) -> None:
-    """Embeddings of words that never come, for example."""
+def test_zero_gradients_do_not_move_the_weights(replicas: int) -> None:
+    """For example, embeddings of tokens that never occur."""
     syncs, x = [Signum() for _ in range(replicas)], torch.zeros(9)
     for step in range(1, 21):
         x = x + voted(syncs, [torch.zeros(9)] * replicas, step)[0]
     assert not x.any()
 
 
-def test_a_vote_is_one_bit() -> None:
-    talk = Signum().combine(torch.ones(1000), 1, Group(0, (0, 1)))
-    next(talk)
-    request = talk.send(ReplicaContext(0, 0, (0, 1)))
+def test_payload_has_one_bit_per_element() -> None:
+    generator = Signum().combine(torch.ones(1000), 1, Group(0, (0, 1)))
+    next(generator)
+    request = generator.send(ReplicaContext(0, 0, (0, 1)))
     assert isinstance(request, Exchange)
     assert [tensor.nbytes for tensor in request.payloads[1]] == [125]
 
 
-def test_whoever_misses_a_vote_goes_by_its_own() -> None:
+def test_lost_peer_makes_replicas_use_their_local_sign() -> None:
     syncs, given = [Signum() for _ in range(3)], [torch.tensor([1.0, -2.0]), torch.ones(2), -torch.ones(2)]
     replicas = Replicas(given, lost=(2,))
     assert all(map(torch.equal, replicas.combine(syncs, given, 1), [each.sign() for each in given]))
 
 
-def test_a_gradient_that_is_not_finite_is_refused_with_its_parameter() -> None:
+def test_non_finite_gradient_is_reported_by_parameter_name() -> None:
     sync = Signum()
     sync.begin(torch.zeros(6), (Part("conv.weight", Size((2, 2)), 0), Part("conv.bias", Size((2,)), 4)))
     with pytest.raises(UserError, match=r"^1 of 2 elements of conv.bias's gradient are not finite"):
         next(sync.combine(torch.tensor([1.0, 1.0, 1.0, 1.0, 1.0, float("nan")]), 1, Group(0, (0, 1))))
 
 
-def test_momentum_after_the_vote_is_spoken_of() -> None:
-    said = {momentum: make_synchroniser(Settings(sync="signum", momentum=momentum)).says(1, 4) for momentum in (0, 0.9)}
-    assert said[0] == "votes with a momentum of 0.9, and every weight moves by the learning rate"
-    assert said[0.9] == f"{said[0]}, 10 times as far with --momentum 0.9: give 0"
+def test_start_up_message_warns_of_optimizer_momentum() -> None:
+    messages = {
+        momentum: make_synchroniser(Settings(sync="signum", momentum=momentum)).says(1, 4) for momentum in (0, 0.9)
+    }
+    assert messages[0] == "votes with a momentum of 0.9, and every weight moves by the learning rate"
+    assert messages[0.9] == f"{messages[0]}, 10 times as far with --momentum 0.9: give 0"

@@ -1,4 +1,4 @@
-"""The step size of compressed gossip: tried with the synchroniser itself, and held against papers and NumPy."""
+"""Tuning of the consensus step size of compressed gossip, against the papers and NumPy references."""
 
 from __future__ import annotations
 
@@ -34,32 +34,32 @@ def choco(gamma: float, compressor: str = "sign", topology: str = "ring") -> Syn
     )
 
 
-def apart(replicas: int = 8) -> torch.Tensor:
+def random_weights(replicas: int = 8) -> torch.Tensor:
     return torch.from_numpy(np.random.default_rng(3).standard_normal((replicas, SHAPE.numel())))
 
 
 @pytest.mark.parametrize("compressor", COMPRESSORS)
-def test_at_its_best_step_size_choco_is_an_independent_run_in_numpy(compressor: str) -> None:
-    """Koloskova, Stich, Jaggi 2019, algorithm 1: nothing is known of anybody at first."""
+def test_choco_at_its_best_step_size_matches_numpy(compressor: str) -> None:
+    """Koloskova, Stich, Jaggi 2019, algorithm 1, with the neighbour estimates starting at zero."""
     found = distances_by_stepsize(lambda g: choco(g, compressor), 8, stepsizes=(1.0, 0.5, 0.1), rounds=30)
     best = best_stepsize(found)
     assert best is not None
-    x, w = apart().numpy(), ring()
+    x, w = random_weights().numpy(), ring()
     public, expected = np.zeros_like(x), []
     for _ in range(30):
         public = public + COMPRESSORS[compressor](x - public)
         x = x + best * (w @ public - public)
         expected.append(np.linalg.norm(x - x.mean(0)))
-    ours = distances([choco(best, compressor) for _ in x], apart(), 30)
-    first = np.linalg.norm(apart() - apart().mean(0))
+    ours = distances([choco(best, compressor) for _ in x], random_weights(), 30)
+    first = np.linalg.norm(random_weights() - random_weights().mean(0))
     np.testing.assert_allclose(ours, np.array(expected) / first, rtol=1e-3)
 
 
 @pytest.mark.parametrize("settings", [{"sync": "d_psgd", "topology": "base-k"}, {"sync": "parallel_choco"}], ids=str)
-def test_replicas_that_are_all_here_make_the_same_of_their_weights(settings: dict[str, str]) -> None:
-    """As where each dialogue is carried out for itself; in base-k some have nobody to talk to in some rounds."""
+def test_mix_all_matches_the_test_harness(settings: dict[str, str]) -> None:
+    """The harness drives each generator separately; in base-k some replicas have no neighbour in some rounds."""
     ours, theirs = ([make_synchroniser(Settings(**settings)) for _ in range(5)] for _ in range(2))  # type: ignore[arg-type]
-    models, replicas = list(apart(5)), Replicas(list(apart(5)))
+    models, replicas = list(random_weights(5)), Replicas(list(random_weights(5)))
     for step in range(1, 8):
         models = mix_all(ours, models, step)
         replicas.mix(theirs, step, 0.0)
@@ -67,38 +67,38 @@ def test_replicas_that_are_all_here_make_the_same_of_their_weights(settings: dic
 
 
 @pytest.mark.parametrize(("topology", "compressor"), [("ring", "sign"), ("ring", "top-k:0.1"), ("complete", "sign")])
-def test_the_proven_step_size_keeps_what_the_theorem_promises(topology: str, compressor: str) -> None:
+def test_proven_step_size_meets_the_theorems_bound(topology: str, compressor: str) -> None:
     """E |X - mean|^2 <= (1 - d^2 w / 82)^rounds (|X - mean|^2 + |X - Y|^2), Y = 0 at first."""
     (matrix,) = read_topology(topology).of(8)
     kept, (gap, _) = contraction_factor(make_compressor(compressor, Settings())), spectrum(matrix)
-    gamma, x = proven_stepsize(matrix, kept), apart()
+    gamma, x = proven_stepsize(matrix, kept), random_weights()
     found = distances([choco(gamma, compressor, topology) for _ in x], x, 60)
     known = float(x.square().sum() / (x - x.mean(0)).square().sum())
     assert all(d**2 <= (1 - gap**2 * kept / 82) ** n * (1 + known) for n, d in enumerate(found, 1))
     assert all(after < before for before, after in pairwise(found)), "and replicas come nearer in every round"
 
 
-def test_the_spectrum_is_that_of_the_ring() -> None:
+def test_ring_spectrum_matches_the_closed_form() -> None:
     """Eigenvalues (1 + 2 cos(2 pi k / n)) / 3."""
     (matrix,) = read_topology("ring").of(8)
     assert spectrum(matrix) == pytest.approx((2 / 3 * (1 - np.cos(np.pi / 4)), 4 / 3))
 
 
 @pytest.mark.parametrize("compressor", ["none", "sign", "top-k:0.01", "top-k:0.1", "low-rank"])
-def test_the_usual_step_size_brings_replicas_together(compressor: str) -> None:
+def test_default_step_size_reduces_the_consensus_distance(compressor: str) -> None:
     usual = default_stepsize(make_compressor(compressor, Settings()))
-    found = distances([choco(usual, compressor) for _ in range(8)], apart().view(8, *SHAPE), 60)
+    found = distances([choco(usual, compressor) for _ in range(8)], random_weights().view(8, *SHAPE), 60)
     assert found[-1] < 0.6 and max(found) < 1.1
 
 
-def test_auto_is_the_best_step_size_for_all_replicas() -> None:
+def test_auto_picks_the_best_step_size_on_all_replicas() -> None:
     found = distances_by_stepsize(lambda g: choco(g, "top-k:0.01"), 4)
     best = best_stepsize(found)
     assert best is not None and best != default_stepsize(make_compressor("top-k:0.01", Settings()))
     runs = []
     for stepsize in ("auto", best):
         settings = Settings(sync="parallel_choco", compressor="top-k:0.01", consensus_stepsize=stepsize)
-        replicas, syncs = Replicas(list(apart(4))), [make_synchroniser(settings) for _ in range(4)]
+        replicas, syncs = Replicas(list(random_weights(4))), [make_synchroniser(settings) for _ in range(4)]
         for step in range(1, 6):
             replicas.mix(syncs, step, 0.0)
         runs.append(replicas.models)
@@ -107,12 +107,12 @@ def test_auto_is_the_best_step_size_for_all_replicas() -> None:
         parse_stepsize("often")
 
 
-def test_what_diverges_is_never_the_best() -> None:
+def test_diverging_step_size_is_never_chosen() -> None:
     found = distances_by_stepsize(lambda g: choco(g, "top-k:0.01"), 4, stepsizes=(4.0, 0.05), rounds=40)
     assert found[4.0][-1] == np.inf and len(found[4.0]) == len(found[0.05]) == 40
     assert best_stepsize(found) == 0.05
     assert best_stepsize({4.0: found[4.0]}) is None
 
 
-def test_of_those_that_agree_the_first_is_the_best() -> None:
+def test_step_size_that_converges_first_is_chosen() -> None:
     assert best_stepsize({0.3: [0.1, 1e-7, 1e-16], 0.5: [1e-8, 1e-9, 1e-9], 0.7: [1e-9, 1e-3, 1e-2]}) == 0.5

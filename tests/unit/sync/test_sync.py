@@ -1,3 +1,5 @@
+"""Model averaging (partial reduce, local SGD, outer optimisers, AD-PSGD) and the communication primitives."""
+
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
@@ -31,9 +33,9 @@ def models(count: int, seed: int = 0) -> list[Tensor]:
 
 
 def gradient(pipeline: int, x: Tensor, step: int) -> Tensor:
-    """Of linear regression on this replica's batch of this step."""
-    chance = torch.Generator().manual_seed(draw(pipeline, step))
-    a, b = torch.randn(8, SIZE, generator=chance), torch.randn(8, generator=chance)
+    """Return the linear-regression gradient on this replica's batch for this step."""
+    rng = torch.Generator().manual_seed(draw(pipeline, step))
+    a, b = torch.randn(8, SIZE, generator=rng), torch.randn(8, generator=rng)
     return a.T @ (a @ x - b) / 8
 
 
@@ -46,17 +48,17 @@ def train(
     groups: Grouping = everyone,
     hosts: Sequence[str] | None = None,
 ) -> Replicas:
-    """Plain SGD with every replica's synchroniser, from the same weights."""
+    """Train replicas from the same weights with plain SGD and one synchroniser each."""
     replicas = Replicas(models(1) * len(syncs), groups=groups, hosts=hosts)
     for pipeline, sync in enumerate(syncs):
         if begin:
             sync.begin(replicas.models[pipeline])
     for step in range(1, steps + 1):
-        go_on(replicas, syncs, step, rate(step))
+        train_step(replicas, syncs, step, rate(step))
     return replicas
 
 
-def go_on(replicas: Replicas, syncs: Sequence[Synchroniser], step: int, rate: float = LEARNING_RATE) -> None:
+def train_step(replicas: Replicas, syncs: Sequence[Synchroniser], step: int, rate: float = LEARNING_RATE) -> None:
     for pipeline, x in replicas.models.items():
         replicas.models[pipeline] = x - rate * gradient(pipeline, x, step)
     replicas.mix(syncs, step, rate)
@@ -120,7 +122,7 @@ def test_synchronous_adpsgd_in_pairs_of_two_replicas_is_model_averaging() -> Non
         (LocalSteps(local_steps=1), "AAAAAAAAAAAA"),
     ],
 )
-def test_the_calendar_of_local_sgd(step_schedule: LocalSteps, picture: str) -> None:
+def test_local_sgd_step_schedule(step_schedule: LocalSteps, picture: str) -> None:
     letters = {"": ".", "average": "A", "adopt": "L", "host": "h"}
     assert "".join(letters[step_schedule.after(step)] for step in range(1, 13)) == picture
 
@@ -129,18 +131,20 @@ def test_the_calendar_of_local_sgd(step_schedule: LocalSteps, picture: str) -> N
     local=st.integers(1, 12), initial=st.integers(0, 12), single=st.booleans(), divisor=st.none() | st.integers(1, 12)
 )
 @settings(deadline=None, max_examples=100)
-def test_mixing_every_so_often_misses_nothing(local: int, initial: int, single: bool, divisor: int | None) -> None:
+def test_every_mixing_step_is_a_multiple_of_the_period(
+    local: int, initial: int, single: bool, divisor: int | None
+) -> None:
     host = None if divisor is None or local % divisor else divisor
     step_schedule = LocalSteps(local_steps=local, initial_steps=initial, single_process=single, host_steps=host)
     assert all(step % step_schedule.every == 0 for step in range(1, 100) if step_schedule.after(step))
 
 
-def test_single_process_trains_apart_and_then_everyone_adopts_the_first_pipelines_weights() -> None:
+def test_single_process_warm_up_ends_with_all_adopting_the_first_pipelines_weights() -> None:
     syncs = local_sgd(3, local_steps=100, initial_steps=4)
     replicas = train(syncs, 3)
     assert not replicas.rounds and replicas.disagreement > 0
     alone = train(local_sgd(1, local_steps=100), 4)
-    go_on(replicas, syncs, 4)
+    train_step(replicas, syncs, 4)
     assert all(torch.equal(model, alone.models[0]) for model in replicas.models.values())
 
 
@@ -157,14 +161,14 @@ def test_hierarchical_local_sgd_averages_inside_hosts_more_often_than_across() -
     x = replicas.models
     assert torch.equal(x[0], x[1]) and torch.equal(x[2], x[3]) and not torch.equal(x[0], x[2])
     for step in (3, 4):
-        go_on(replicas, syncs, step)
+        train_step(replicas, syncs, step)
     assert replicas.equal
     assert replicas.rounds == [("host", (0, 1)), ("host", (2, 3)), ("", (0, 1, 2, 3))]
 
 
 @pytest.mark.parametrize("begin", [True, False])
 @pytest.mark.parametrize("rule", [SlowMo(beta=0, alpha=1), DiLoCo(momentum=0, outer_learning_rate=1)])
-def test_an_outer_optimiser_without_momentum_and_with_rate_one_is_local_sgd(rule: OuterRule, begin: bool) -> None:
+def test_outer_optimiser_without_momentum_at_lr_one_equals_local_sgd(rule: OuterRule, begin: bool) -> None:
     ours, plain = train(local_sgd(3, rule, local_steps=4), 17, begin=begin), train(local_sgd(3, local_steps=4), 17)
     for pipeline in range(3):
         torch.testing.assert_close(ours.models[pipeline], plain.models[pipeline], rtol=0, atol=1e-6)
@@ -188,7 +192,7 @@ def test_slow_momentum_follows_the_learning_rate_of_the_local_steps() -> None:
     assert outer.step(torch.tensor([5.0]), 0.25) == 6 - 2 * 0.25 * (0.5 * u + (6 - 5) / 0.25)
 
 
-def test_a_learning_rate_of_zero_moves_nothing() -> None:
+def test_slowmo_step_at_zero_lr_keeps_the_weights() -> None:
     outer = OuterOptimiser(SlowMo())
     outer.begin(torch.ones(2))
     assert torch.equal(outer.step(torch.ones(2), 0.0), torch.ones(2))
@@ -206,7 +210,7 @@ def test_replicas_with_an_outer_optimiser_agree_and_learn(rule: OuterRule) -> No
 
 
 @pytest.mark.parametrize("rule", [SlowMo(), DiLoCo()])
-def test_a_joiner_with_the_state_of_another_replica_goes_on_as_that_one(rule: OuterRule) -> None:
+def test_joining_replica_stays_in_sync_after_loading_a_peers_state(rule: OuterRule) -> None:
     syncs = local_sgd(3, rule, local_steps=2)
     replicas = train(syncs, 6, begin=True)
     joiner = LocalSgd(LocalSteps(local_steps=2), OuterOptimiser(rule))
@@ -214,11 +218,11 @@ def test_a_joiner_with_the_state_of_another_replica_goes_on_as_that_one(rule: Ou
     syncs[2] = joiner
     replicas.models[2] = replicas.models[0]
     for step in range(7, 11):
-        go_on(replicas, syncs, step)
+        train_step(replicas, syncs, step)
     assert replicas.equal
 
 
-def test_an_outer_optimiser_leaves_statistics_alone() -> None:
+def test_outer_optimiser_skips_running_statistics() -> None:
     outer = OuterOptimiser(DiLoCo(momentum=0.9, outer_learning_rate=0.5))
     outer.begin(torch.tensor([4.0, 9.0]), weights=1)
     x = outer.step(torch.tensor([2.0, 7.0]), LEARNING_RATE)
@@ -226,7 +230,7 @@ def test_an_outer_optimiser_leaves_statistics_alone() -> None:
     assert outer.state()["anchor"].numel() == 1
 
 
-def test_an_outer_optimiser_that_has_not_begun_has_nothing_to_give() -> None:
+def test_loading_an_empty_outer_optimiser_state_resets_the_anchor() -> None:
     ours, theirs = OuterOptimiser(SlowMo()), OuterOptimiser(SlowMo())
     theirs.begin(torch.ones(2))
     theirs.load_state(ours.state())
@@ -250,28 +254,28 @@ def test_swaps_contract_the_disagreement_for_odd_counts_too(count: int) -> None:
 
 @given(st.sets(st.integers(0, 20), min_size=1, max_size=9))
 @settings(deadline=None, max_examples=50)
-def test_active_replicas_ask_passive_ones_and_those_ask_nobody(live: set[int]) -> None:
+def test_adpsgd_graph_is_bipartite_and_connected(live: set[int]) -> None:
     asked = {pipeline: passive_neighbours(tuple(live), pipeline) for pipeline in live}
     passive = {peer for peers in asked.values() for peer in peers}
     assert all(bool(asked[p]) != (p in passive) for p in live if len(live) > 1)
     assert all(set(peers) == passive for peers in asked.values() if peers), "the graph is connected"
 
 
-def test_who_is_not_alive_asks_nobody() -> None:
+def test_lost_replica_has_no_neighbours() -> None:
     assert passive_neighbours((0, 2), 1) == ()
 
 
 def test_a_declined_swap_leaves_the_weights_alone() -> None:
     x = torch.ones(2)
-    talk = AdPsgd().mix(x, 1, None)
-    next(talk)
-    talk.send((0, 0, (0, 1)))
+    generator = AdPsgd().mix(x, 1, None)
+    next(generator)
+    generator.send((0, 0, (0, 1)))
     with pytest.raises(StopIteration) as end:
-        talk.send({1: None})
+        generator.send({1: None})
     assert end.value.value is x
 
 
-# what is lost
+# lost peers
 
 
 @pytest.mark.parametrize(
@@ -285,7 +289,7 @@ def test_a_declined_swap_leaves_the_weights_alone() -> None:
     ],
     ids=["preduce", "matching", "adpsgd", "local", "adopt"],
 )
-def test_a_lost_member_leaves_the_others_with_their_own_weights(sync: Synchroniser) -> None:
+def test_lost_peer_leaves_local_weights_unchanged(sync: Synchroniser) -> None:
     ours = models(3)
     replicas = Replicas(ours, lost=[0, 1, 2])
     replicas.mix(sync, 1)
@@ -297,39 +301,39 @@ def test_a_broken_group_takes_no_outer_step() -> None:
     replicas = train(syncs, 1, begin=True)
     anchor = syncs[0].state()["anchor"].clone()
     replicas.lost = [1]
-    go_on(replicas, syncs, 2)
+    train_step(replicas, syncs, 2)
     assert torch.equal(syncs[0].state()["anchor"], anchor)
 
 
-# the verbs
+# communication primitives
 
 
-def test_a_group_of_one_asks_for_nothing() -> None:
+def test_group_of_one_does_not_communicate() -> None:
     x = torch.ones(1)
-    for dialogue in (average(Group(1, (3,)), x), broadcast(Group(1, (3,)), 3, x)):
+    for generator in (average(Group(1, (3,)), x), broadcast(Group(1, (3,)), 3, x)):
         with pytest.raises(StopIteration) as end:
-            next(dialogue)
+            next(generator)
         assert end.value.value is x
 
 
-def test_partial_reduce_asks_for_the_mean_of_its_group() -> None:
+def test_partial_reduce_requests_the_average_of_its_group() -> None:
     x, group = torch.ones(1), Group(41, (0, 2), "timeout")
     assert PartialReduce().scope(5) == ""
     assert next(PartialReduce().mix(x, 5, group)) == Average(group, x)
 
 
-def test_other_errors_than_a_lost_member_pass_through() -> None:
-    talk = unless_broken(average(Group(1, (0, 1)), torch.ones(1)), torch.zeros(1))
-    next(talk)
+def test_unless_broken_propagates_other_errors() -> None:
+    generator = unless_broken(average(Group(1, (0, 1)), torch.ones(1)), torch.zeros(1))
+    next(generator)
     with pytest.raises(KeyError):
-        talk.throw(KeyError("bug"))
+        generator.throw(KeyError("bug"))
     with pytest.raises(GroupBroken):
-        talk = average(Group(1, (0, 1)), torch.ones(1))
-        next(talk)
-        talk.throw(GroupBroken(1))
+        generator = average(Group(1, (0, 1)), torch.ones(1))
+        next(generator)
+        generator.throw(GroupBroken(1))
 
 
-# from settings
+# construction from settings
 
 
 @pytest.mark.parametrize(
@@ -363,13 +367,13 @@ def test_settings_choose_the_outer_optimiser() -> None:
         )
         given.begin(torch.zeros(1))
         for step in (1, 2):
-            ours, theirs = (finish(s, torch.ones(1), step) for s in (sync, given))
+            ours, theirs = (mix_alone(s, torch.ones(1), step) for s in (sync, given))
             assert isclose(float(ours), float(theirs))
     assert not make_synchroniser(Settings(local_sgd=True)).state()
 
 
-def finish(sync: Synchroniser, x: Tensor, step: int) -> Tensor:
-    """What a replica makes of x that is alone."""
+def mix_alone(sync: Synchroniser, x: Tensor, step: int) -> Tensor:
+    """Return the result of mixing x in a group of one."""
     with pytest.raises(StopIteration) as end:
         next(sync.mix(x, step, Group(step, (0,))))
     result: Tensor = end.value.value

@@ -45,7 +45,7 @@ def two_convolutions(num_classes: int) -> list[Callable[[], nn.Module]]:
 
 
 class Cached:
-    """Augments each sample once for all runs, which see the same ones."""
+    """A data set that augments each sample once, so that all runs see the same inputs."""
 
     def __init__(self, samples: Any) -> None:
         self._size, self._get = len(samples), cache(samples.__getitem__)
@@ -67,7 +67,7 @@ def digits(model: str) -> Task:
 
 
 def accuracy(folder: Path, options: str, *, model: str = "batchnorm") -> float:
-    """Validation accuracy of four replicas after training on the digits with these command-line options."""
+    """Train four replicas on the digits with these command-line options and return the validation accuracy."""
     metrics = folder / "metrics.jsonl"
     files = ["--out", str(folder / "out"), "--runs", str(folder / "runs"), "--metrics", str(metrics)]
     words = f"{MODELS[model][2]} --heartbeat-timeout 60 {options}".split()
@@ -89,7 +89,7 @@ def test_error_feedback_learns_the_digits_without_norm_layers(tmp_path: Path, na
 
 
 def resolved(settings: Settings, **more: Any) -> tuple[float, float, list[str]]:
-    """Momentum and learning rate of a run, and the lines that it prints about them."""
+    """Return a run's momentum and learning rate, and the lines logged about them."""
     with logged_lines() as lines:
         run: dict[str, Any] = {"pipelines": 4, "synchronised": True, "stored": {}, **more}
         final = with_sgd_defaults(settings, **run)
@@ -115,33 +115,31 @@ def resolved(settings: Settings, **more: Any) -> tuple[float, float, list[str]]:
         ("--pipeline hetpipe", 0.9, 0.1, ""),
     ],
 )
-def test_defaults_replace_only_what_was_not_given_and_say_so(
-    options: str, momentum: float, rate: float, said: str
-) -> None:
+def test_defaults_fill_only_unset_options_and_are_logged(options: str, momentum: float, rate: float, said: str) -> None:
     *values, lines = resolved(parse_resnet(options.split()))
     assert values == [momentum, rate]
     assert [line.partition(" by default for ")[0] for line in lines] == ([f"using {said}"] if said else [])
 
 
-def test_programs_keep_the_values_that_they_pass() -> None:
+def test_values_set_in_code_are_kept() -> None:
     assert resolved(Settings(sync="signum", momentum=0.9, learning_rate=0.1)) == (0.9, 0.1, [])
     assert resolved(Settings(sync="signum"))[:2] == (0, 0.003)
     assert resolved(parse_bert(["--sync", "signum", "--optimizer", "sgd"]))[:2] == (0, 1e-4), "never a higher rate"
 
 
-def test_commands_of_other_systems_keep_their_values() -> None:
+def test_mxnet_and_chocosgd_commands_keep_their_values() -> None:
     mxnet = translate_mxnet(parse_mxnet(["--network", "resnet", "--kv-store", "dist_async"]), cores=4).settings
     assert resolved(mxnet) == (0.9, 0.1, [])
     choco = parse_resnet(static_argv(parse_choco(["--optimizer", "ef_sign_sgd", "--n_mpi_process", "4"])))
     assert resolved(choco) == (0.9, 0.01, []) and choco.sync == "ef_sign_sgd"
 
 
-def test_one_pipeline_trains_as_without_a_synchroniser() -> None:
+def test_single_pipeline_keeps_the_plain_sgd_defaults() -> None:
     assert resolved(Settings(sync="signum"), pipelines=1, synchronised=False) == (0.9, 0.1, [])
     assert resolved(Settings(sync="dist_async"), pipelines=1) == (0.9, 0.1, [])
 
 
-def test_a_change_of_synchroniser_on_resume_brings_its_defaults() -> None:
+def test_changing_the_synchroniser_on_resume_applies_its_defaults() -> None:
     stored = Settings(momentum=0.8, learning_rate=0.03).to_values()
     assert resolved(Settings(sync="preduce"), stored=stored)[:2] == (0.8, 0.03)
     assert resolved(Settings(sync="ef21"), stored=stored)[:2] == (0, 0.03)
@@ -162,7 +160,7 @@ def test_a_checkpoint_without_a_momentum_order_keeps_momentum_after_compression(
         ("--momentum-order before --momentum 0.7", ("before", 0.7, 0.1)),
     ],
 )
-def test_a_resumed_run_keeps_momentum_rate_and_order(tmp_path: Path, begun: str, kept: tuple[Any, ...]) -> None:
+def test_resume_keeps_momentum_lr_and_momentum_order(tmp_path: Path, begun: str, kept: tuple[Any, ...]) -> None:
     common = f"--sync ef_sgd --batch-size 8 --checkpoint {tmp_path}/ck --out {tmp_path}/out --runs {tmp_path}/runs"
     for options in (f"{begun} --epochs 1", "--resume --epochs 2"):
         train_in_threads(parse_resnet(f"{common} {options}".split()), tiny_task(train_size=32), pipelines=2)

@@ -1,4 +1,4 @@
-"""Going on: every synchroniser ends a run that was interrupted as one that was not, and counts as others when late."""
+"""Resume and rejoin: synchronisers reproduce an uninterrupted run, and late joiners share the step count."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from pipeline.sync.registry import SYNCHRONISERS
 from tests.helpers.threaded_jobs import train_here
 from tests.integration.test_jobs import final
 
-STOP, UPDATES = 5, 10  # the checkpoint is in the middle of schedules, and between two averages
-OPTIONS: dict[str, dict[str, Any]] = {  # under which a synchroniser has most to go on with
+CHECKPOINT_STEP, UPDATES = 5, 10  # the checkpoint falls within the warm-up schedules and between two averages
+OPTIONS: dict[str, dict[str, Any]] = {  # options that maximise a synchroniser's state
     "adpsgd": {"adpsgd_matching": "sync"},
     "local_sgd": {"local_steps": 3, "initial_steps": 7, "outer": "slowmo"},
     "ef_sgd": {"compressor": "low-rank:1"},
@@ -39,51 +39,57 @@ OPTIONS: dict[str, dict[str, Any]] = {  # under which a synchroniser has most to
     "motef": {"compressor": "qsgd-biased:4"},
     "relaysum": {"topology": "chain"},
 }
-ALONE = ("dist_async", "hetpipe")  # of several, whoever comes first to the servers is another one each time
-REPEATABLE = [name for name in SYNCHRONISERS if name != "preduce"]  # whose groups are of whoever is ready, and no more
+SINGLE_PIPELINE = ("dist_async", "hetpipe")  # with several pipelines, the order of arrival at the servers varies
+REPEATABLE = [name for name in SYNCHRONISERS if name != "preduce"]  # preduce's groups depend on timing
 
 
 @pytest.mark.parametrize("name", REPEATABLE)
-def test_a_run_that_is_gone_on_with_ends_where_an_uninterrupted_one_does(tmp_path: Path, name: str) -> None:
-    pipelines = 1 if name in ALONE else 2
-    options: dict[str, Any] = {"sync": name, "keep": 99, "checkpoint_every": STOP, "validate_every": 0, "epochs": 1}
+def test_resumed_run_equals_the_uninterrupted_run(tmp_path: Path, name: str) -> None:
+    pipelines = 1 if name in SINGLE_PIPELINE else 2
+    options: dict[str, Any] = {
+        "sync": name,
+        "keep": 99,
+        "checkpoint_every": CHECKPOINT_STEP,
+        "validate_every": 0,
+        "epochs": 1,
+    }
     options |= {"task": {"train_size": 8 * UPDATES * pipelines}, "pipelines": pipelines, **OPTIONS.get(name, {})}
     whole, resumed = tmp_path / "whole" / "ck", tmp_path / "resumed" / "ck"
     train_here(whole.parent, checkpoint=str(whole), **options)
-    train_here(resumed.parent, checkpoint=str(resumed), resume=str(whole / f"step-{STOP:08}"), **options)
-    one, two, begun = final(whole), final(resumed), final(whole / f"step-{STOP:08}")
+    train_here(resumed.parent, checkpoint=str(resumed), resume=str(whole / f"step-{CHECKPOINT_STEP:08}"), **options)
+    one, two, begun = final(whole), final(resumed), final(whole / f"step-{CHECKPOINT_STEP:08}")
     assert one.keys() == two.keys() and all(torch.equal(one[key], two[key]) for key in one)
     assert not all(torch.equal(one[key], begun[key]) for key in one), "it has learnt something since"
 
 
-class Counting(AllReduce):
-    """Replicas that tell each other which step they think they are in."""
+class StepCheckingAllReduce(AllReduce):
+    """All-reduce that asserts that all replicas are at the same step."""
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None
         if len(group.members) > 1:
             mine = (yield from locate()).pipeline
-            said = yield from all_gather(group, (torch.tensor(step),), "steps", mine=mine)
-            assert {int(theirs) for (theirs,) in said} == {step}
+            steps = yield from all_gather(group, (torch.tensor(step),), "steps", mine=mine)
+            assert {int(theirs) for (theirs,) in steps} == {step}
         return (yield from super().combine(gradient, step, group))
 
 
-def test_a_replica_that_joins_late_counts_as_the_others_do() -> None:
-    job = VirtualJob(sync=Counting, stages=2, pipelines=3, samples=240, epochs=2)
+def test_late_joiner_has_the_same_step_count_as_its_peers() -> None:
+    job = VirtualJob(sync=StepCheckingAllReduce, stages=2, pipelines=3, samples=240, epochs=2)
     for at in (0.03, 0.11):
         run = JobRun(replace(job, faults=(Fault(at, "killed", 1, 0, 0.02),))).run()
         assert not run.unfinished() and run.workers[1, 0].incarnation == 1
         assert {worker.mixer.step for worker in run.workers.values()} == {run.segments.step_schedule.total_updates}
 
 
-def test_an_update_takes_one_meeting_whatever_the_batches_hold(tmp_path: Path) -> None:
-    """One that comes back would else answer to the first of two, while the others are at the second."""
+def test_update_with_masked_labels_forms_only_one_group(tmp_path: Path) -> None:
+    """With two groups per update, a rejoining replica could enter the first while the others are in the second."""
     options: dict[str, Any] = {"task": {"train_size": 96, "masked": True}, "epochs": 1, "validate_every": 0}
     train_here(tmp_path, pipelines=2, sync="dist_sync", **options)
     ranks = json.loads((tmp_path / "out" / "summary.json").read_text())["ranks"]
     assert [rank["mixing"]["groups_of_2"] for rank in ranks] == [6, 6]
 
 
-def test_more_replicas_than_there_are_cannot_be_asked_for(tmp_path: Path) -> None:
+def test_min_replicas_above_the_pipeline_count_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="--min-replicas 3: expected 1 to 2, the pipelines of this job"):
         train_here(tmp_path, pipelines=2, sync="preduce", task={}, min_replicas=3)

@@ -1,4 +1,4 @@
-"""heturun tune-consensus: the best step size in a line, the proven one beside it, and a picture."""
+"""`heturun tune-consensus`: its table, recommended step size, plot and usage errors."""
 
 from __future__ import annotations
 
@@ -12,21 +12,19 @@ QUICK = ["tune-consensus", "-n", "4", "--rounds", "40", "--stepsizes", "4,0.05,0
 
 
 @pytest.mark.parametrize("option", ["--compressor", "--comm-op"])
-def test_the_best_step_size_is_named_and_drawn(tmp_path: Path, capsys: pytest.CaptureFixture[str], option: str) -> None:
-    picture = tmp_path / "new" / "gossip.png"
-    assert main([*QUICK, option, "top-k:0.01", "--out", str(picture)]) == 0
+def test_best_step_size_is_printed_and_plotted(tmp_path: Path, capsys: pytest.CaptureFixture[str], option: str) -> None:
+    plot = tmp_path / "new" / "gossip.png"
+    assert main([*QUICK, option, "top-k:0.01", "--out", str(plot)]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "ring of 4, top-k:0.01: consensus distance, relative to round 0"
     assert lines[1].split() == ["step", "size", "round", "10", "round", "20", "round", "40"]
     assert lines[2].split()[-1] == "inf"
     assert "best: --consensus-stepsize 0.05" in lines
-    assert lines[-1] == f"plot: {picture}"
-    assert picture.read_bytes().startswith(b"\x89PNG")
+    assert lines[-1] == f"plot: {plot}"
+    assert plot.read_bytes().startswith(b"\x89PNG")
 
 
-def test_step_sizes_with_which_replicas_never_agree_are_told(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_reports_when_no_step_size_converges(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     words = ["tune-consensus", "-n", "4", "--rounds", "40", "--stepsizes", "1", "--compressor", "top-k:0.01"]
     assert main([*words, "--out", str(tmp_path / "x.png")]) == 0
     assert "best: none; none of these step sizes converges" in capsys.readouterr().out
@@ -48,6 +46,8 @@ def test_step_sizes_with_which_replicas_never_agree_are_told(
         (["-n", "1"], "1 replicas, 100 rounds: give at least -n 2 and --rounds 1"),
     ],
 )
-def test_a_mistake_is_one_line(capsys: pytest.CaptureFixture[str], words: list[str], expected: str) -> None:
+def test_invalid_option_exits_with_a_usage_error(
+    capsys: pytest.CaptureFixture[str], words: list[str], expected: str
+) -> None:
     assert main(["tune-consensus", *words]) == 2
     assert capsys.readouterr().err.startswith(f"heturun: {expected}")

@@ -1,4 +1,4 @@
-"""Epochs whose number of batches is no multiple of the pipelines: replicas share the rest, or some sit it out."""
+"""Epochs whose batch count is not a multiple of the pipeline count: replicas split the remainder or skip an update."""
 
 from __future__ import annotations
 
@@ -43,9 +43,7 @@ def test_every_synchroniser_trains_on_all_samples_of_three_epochs(tmp_path: Path
 
 @thorough
 @pytest.mark.parametrize("name", ["parallel_choco", "relaysum"])
-def test_gossip_resumed_just_before_an_update_of_fewer_replicas_ends_like_the_whole_run(
-    tmp_path: Path, name: str
-) -> None:
+def test_gossip_resumed_before_a_partial_update_equals_the_uninterrupted_run(tmp_path: Path, name: str) -> None:
     whole, resumed = tmp_path / "whole" / "ck", tmp_path / "resumed" / "ck"
     options: dict[str, Any] = {"samples": 10 * BATCH, "checkpoint_every": 2, "keep": 99}
     train(whole.parent, name, checkpoint=str(whole), **options)
