@@ -1,4 +1,4 @@
-"""The coordinator and its clients over the real socket."""
+"""The coordinator and its clients over real sockets."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ NEVER_S = 1e6
 
 @contextmanager
 def coordinator(key: bytes = KEY) -> Iterator[Coordinator]:
-    """One that serves in a thread of this process."""
+    """Run a coordinator in a thread of this process."""
     serving = Coordinator(key, "127.0.0.1")
     failures: list[BaseException] = []
 
@@ -68,7 +68,7 @@ def coordinator(key: bytes = KEY) -> Iterator[Coordinator]:
 
 
 class Job:
-    """Clients of one job, closed at the end; `lost` and `joined` are what each was told."""
+    """The clients of one job; `lost` and `joined` hold the notifications that each rank received."""
 
     def __init__(self, address: str, rules: JobRules) -> None:
         self.address, self.rules = address, rules
@@ -95,7 +95,7 @@ class Job:
         return client
 
     def start(self) -> list[Client]:
-        """All workers, after the start barrier; those of pipeline 0 first."""
+        """Return the clients of all workers in rank order, after the start barrier."""
         ranks = range(self.rules.stages * self.rules.pipelines)
         clients = [self.client(*divmod(rank, self.rules.stages)) for rank in ranks]
         hello(clients)
@@ -122,8 +122,8 @@ def results(futures: Sequence[Future[Any]]) -> list[Any]:
     return [future.result(SOON_S) for future in futures]
 
 
-def until(what: Callable[[], bool]) -> None:
-    """Waits for something that is about to happen."""
+def wait_until(what: Callable[[], bool]) -> None:
+    """Poll until the condition holds; fail after `SOON_S`."""
     deadline = time.monotonic() + SOON_S
     while not what():
         assert time.monotonic() < deadline
@@ -163,11 +163,11 @@ def test_a_whole_job_from_hello_to_bye() -> None:
     assert process.wait(SOON_S) == 0
 
 
-def test_other_rules_are_the_users_mistake() -> None:
+def test_mismatched_job_rules_raise_user_error() -> None:
     with coordinator() as server, job(server.address) as work:
         first, second = work.client(0), work.client(1, rules=JobRules(stages=1, pipelines=2, max_group=4))
         waiting = ThreadPoolExecutor(1).submit(first.hello)
-        until(lambda: server._state_machine.met)
+        wait_until(lambda: server._state_machine.met)
         with pytest.raises(UserError, match="give every process the same flags"):
             second.hello()
         third = work.client(1)
@@ -175,7 +175,7 @@ def test_other_rules_are_the_users_mistake() -> None:
         assert waiting.result(SOON_S) == Welcome(0, False, -1, 0)
 
 
-def test_a_call_that_makes_no_sense_is_an_error_of_the_caller() -> None:
+def test_invalid_request_raises_in_the_caller() -> None:
     with coordinator() as server, job(server.address) as work:
         first, _ = work.start()
         first.ready(1)
@@ -185,12 +185,12 @@ def test_a_call_that_makes_no_sense_is_an_error_of_the_caller() -> None:
             first.gather("x", "y" * FRAME_BYTES, "all", "given")
 
 
-def test_the_time_limit_names_who_is_missing() -> None:
+def test_timeout_names_the_missing_worker() -> None:
     with coordinator() as server, job(server.address) as work:
         lone = work.client(0, timeout_s=0.1)
         with pytest.raises(PeerTimeout, match=r"waited 0.1 s \(hello\) for stage 0 of pipeline 1") as late:
             lone.hello()
-        assert is_secondary(late.value)  # the one that did not come is the cause, not the one that waited
+        assert is_secondary(late.value)  # the missing worker is the cause, not the waiting one
         assert isinstance(late.value, TimeoutError)
 
 
@@ -206,14 +206,14 @@ def test_many_clients_in_one_process() -> None:
 
 
 class Sing(NamedTuple):
-    """A question that this test adds."""
+    """A request type defined by this test."""
 
     word: str
     times: int
 
 
 class Sung(NamedTuple):
-    """Its answer."""
+    """The reply to `Sing`."""
 
     song: str
     listeners: tuple[int, ...]
@@ -225,7 +225,7 @@ def sing(job: JobState, requester: Requester, request: Sing, now: float) -> Sung
     return Sung(request.word * request.times, job.membership.live)
 
 
-def test_a_new_question_is_a_class_a_line_in_the_table_and_a_handler(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_request_type_needs_only_a_class_a_table_entry_and_a_handler(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(REQUESTS, "sing", RequestKind(Sing, Sung, stages="first"))
     monkeypatch.setitem(HANDLERS, Sing, sing)
     with coordinator() as server, job(server.address, stages=2) as work:
@@ -237,7 +237,7 @@ def test_a_new_question_is_a_class_a_line_in_the_table_and_a_handler(monkeypatch
             last.ask(Sing("la", 3)).result(SOON_S)
 
 
-def test_what_was_answered_ahead_of_time_is_not_asked_and_wakes_nobody() -> None:
+def test_prefetched_batch_index_resolves_without_a_request() -> None:
     session = Session(Hello(0, 0, 0, "", 9.0, JobRules(stages=1, pipelines=2)))
     first = session.ask(NextBatch(0, 0))
     assert session.has_unsent_requests and len(session.payloads()) == 1 and not session.has_unsent_requests
@@ -249,11 +249,11 @@ def test_what_was_answered_ahead_of_time_is_not_asked_and_wakes_nobody() -> None
     assert session.has_unsent_requests
 
 
-# --- strangers
+# --- unauthenticated clients and malformed messages
 
 
-def knock(address: str, prepare: Callable[[zmq.Socket[bytes]], None], frames: Sequence[bytes]) -> bytes | None:
-    """Sends a message as a stranger would; what comes back in half a second."""
+def send_raw(address: str, prepare: Callable[[zmq.Socket[bytes]], None], frames: Sequence[bytes]) -> bytes | None:
+    """Send frames from a raw socket; return the reply, or None after half a second."""
     with zmq.Context() as context, context.socket(zmq.DEALER) as sock:
         sock.linger = 0
         prepare(sock)
@@ -274,25 +274,25 @@ def with_keys(server: bytes, client: bytes) -> Callable[[zmq.Socket[bytes]], Non
 PING = [b'{"type":"ping","g":0}']
 
 
-def test_without_the_key_nobody_gets_anything(capfd: pytest.CaptureFixture[str]) -> None:
+def test_client_without_the_key_gets_no_reply(capfd: pytest.CaptureFixture[str]) -> None:
     other = b"x" * 32
     with coordinator() as server:
-        assert knock(server.address, with_keys(KEY, KEY), PING) is not None
-        assert knock(server.address, with_keys(other, other), PING) is None  # no handshake
-        assert knock(server.address, with_keys(KEY, other), PING) is None  # it knows the server's key, but is nobody
-        assert knock(server.address, lambda sock: None, PING) is None  # no CURVE at all
-        assert knock(server.address, with_keys(KEY, KEY), PING) is not None
+        assert send_raw(server.address, with_keys(KEY, KEY), PING) is not None
+        assert send_raw(server.address, with_keys(other, other), PING) is None  # no handshake
+        assert send_raw(server.address, with_keys(KEY, other), PING) is None  # right server key, unknown client key
+        assert send_raw(server.address, lambda sock: None, PING) is None  # no CURVE at all
+        assert send_raw(server.address, with_keys(KEY, KEY), PING) is not None
     assert capfd.readouterr().err.count("rejected a client") == 1
 
 
-def test_a_client_with_another_key_learns_that() -> None:
+def test_client_with_the_wrong_key_gets_a_clear_error() -> None:
     with coordinator() as server, job(server.address) as work:
         stranger = work.client(0, key=b"x" * 32)
         with pytest.raises(CoordinatorLost, match="does not know this job's key"):
             stranger.hello()
 
 
-def test_what_is_malformed_is_dropped_and_said_once(capfd: pytest.CaptureFixture[str]) -> None:
+def test_malformed_messages_are_dropped_and_logged_once(capfd: pytest.CaptureFixture[str]) -> None:
     with coordinator() as server, job(server.address) as work:
         first, second = work.start()
         for frames in (
@@ -306,22 +306,24 @@ def test_what_is_malformed_is_dropped_and_said_once(capfd: pytest.CaptureFixture
             [json.dumps({"type": "hello", "n": 1, "g": 0}).encode()],
             [b""],
         ):
-            knock_without_waiting(server.address, frames)
-        assert knock(server.address, with_keys(KEY, KEY), [b"y" * 3 * FRAME_BYTES]) is None  # its connection is cut
+            send_raw_and_ping(server.address, frames)
+        assert (
+            send_raw(server.address, with_keys(KEY, KEY), [b"y" * 3 * FRAME_BYTES]) is None
+        )  # the connection is closed
         assert results([first.ready(1), second.ready(1)])[0].members == (0, 1)
-    said = capfd.readouterr().err
-    assert said.count("dropped a message: not JSON\n") == 1
+    stderr = capfd.readouterr().err
+    assert stderr.count("dropped a message: not JSON\n") == 1
     for complaint in (
         "not a JSON object",
         "more than one frame",
         f"longer than {FRAME_BYTES} bytes",
         "hello: stage",
     ):
-        assert complaint in said, said
+        assert complaint in stderr, stderr
 
 
-def knock_without_waiting(address: str, frames: Sequence[bytes]) -> None:
-    """The ping that follows is answered when the message before it has been dropped."""
+def send_raw_and_ping(address: str, frames: Sequence[bytes]) -> None:
+    """Send frames and then a ping, whose reply shows that the frames have been handled."""
     with zmq.Context() as context, context.socket(zmq.DEALER) as sock:
         sock.linger = 0
         with_keys(KEY, KEY)(sock)
@@ -331,11 +333,11 @@ def knock_without_waiting(address: str, frames: Sequence[bytes]) -> None:
         assert sock.poll(SOON_S * 1000)
 
 
-# --- no way to the coordinator
+# --- unreachable coordinator
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "127.0.0.1:x", "a b:4711", ""])
-def test_an_address_that_cannot_be_is_found_at_once(address: str) -> None:
+def test_invalid_address_fails_immediately(address: str) -> None:
     with job(address) as work:
         client = work.client(0)
         with pytest.raises(CoordinatorLost, match=r"no connection to the coordinator at .* can be made"):
@@ -366,13 +368,13 @@ client.close()
 
 
 @pytest.mark.integration
-def test_without_file_descriptors_hello_ends_and_says_so() -> None:
+def test_hello_reports_running_out_of_file_descriptors() -> None:
     command = [sys.executable, "-c", NO_FILES_LEFT, "127.0.0.1:4711"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=SOON_S)
     assert "no connection to the coordinator at 127.0.0.1:4711 can be made: Too many open files" in done.stdout, done
 
 
-def test_a_wait_ends_even_if_the_thread_never_answers() -> None:
+def test_future_times_out_if_the_client_thread_never_resolves_it() -> None:
     stuck: DeadlineFuture[int] = DeadlineFuture(0.05, "the coordinator's reply (ready)")
     for wait in (stuck.result, stuck.exception):
         with pytest.raises(PeerLost, match=r"waited 0.05 s for the coordinator's reply \(ready\)"):
@@ -385,17 +387,17 @@ def test_a_wait_ends_even_if_the_thread_never_answers() -> None:
 # --- losses
 
 
-def test_the_silent_are_lost_and_the_others_go_on() -> None:
+def test_silent_pipeline_is_lost_and_the_others_continue() -> None:
     with coordinator() as server, job(server.address, pipelines=3, heartbeat_timeout_s=2.0) as work:
         clients = work.start()
         waiting = [clients[0].ready(1), clients[2].ready(1)]
-        clients[1].close()  # without a word
+        clients[1].close()  # without sending bye
         assert [group.members for group in results(waiting)] == [(0, 2), (0, 2)]
         assert work.lost[0].get(timeout=SOON_S) == (1, 1) == work.lost[2].get(timeout=SOON_S)
         assert clients[0].live == (0, 2) and clients[0].generations[1] == 1 and 1 not in clients[0].peers
 
 
-def test_the_launchers_notice_is_a_loss() -> None:
+def test_launcher_can_declare_a_pipeline_lost() -> None:
     with coordinator() as server, job(server.address, pipelines=2) as work:
         first, _ = work.start()
         waiting = first.ready(1)
@@ -404,20 +406,20 @@ def test_the_launchers_notice_is_a_loss() -> None:
 
 
 def freeze(client: Client) -> Callable[[], None]:
-    """Stops a client's thread in the middle of a callback, as SIGSTOP would stop its process; returns what goes on."""
-    go_on = threading.Event()
+    """Block a client's thread in a callback, as SIGSTOP would; return a function that resumes it."""
+    resume = threading.Event()
     frozen = threading.Event()
 
     def hold(_: Future[Any]) -> None:
         frozen.set()
-        assert go_on.wait(SOON_S)
+        assert resume.wait(SOON_S)
 
     client.first("anything", 0).add_done_callback(hold)
     assert frozen.wait(SOON_S)
-    return go_on.set
+    return resume.set
 
 
-def test_the_frozen_are_fenced_and_come_back() -> None:
+def test_frozen_pipeline_is_fenced_and_rejoins() -> None:
     with coordinator() as server, job(server.address, stages=2, pipelines=2, heartbeat_timeout_s=2.0) as work:
         clients = work.start()
         for client in clients:
@@ -425,14 +427,14 @@ def test_the_frozen_are_fenced_and_come_back() -> None:
         assert results([client.batch_index(0, 0) for client in clients[:2]]) == [0, 0]
         assert results([client.batch_index(0, 0) for client in clients[2:]]) == [1, 1]
         waiting = clients[2].ready(1)
-        go_on = freeze(clients[3])
+        resume = freeze(clients[3])
         with pytest.raises(Fenced, match="stage 1 was silent"):
             waiting.result(SOON_S)
         assert clients[2].fenced and work.lost[2].get(timeout=SOON_S) == (1, 1)
         assert clients[2].ready(1).result(SOON_S).reason == "pipeline 1 is not whole"
         assert [group.members for group in results([client.ready(1) for client in clients[:2]])] == [(0,), (0,)]
-        late = clients[3].ready(1)  # it does not know yet
-        go_on()
+        late = clients[3].ready(1)  # it has not learnt of the fencing yet
+        resume()
         with pytest.raises(Fenced):
             late.result(SOON_S)
         assert results([client.batch_index(0, 0) for client in clients[2:]]) == [1, 1]
@@ -444,7 +446,7 @@ def test_the_frozen_are_fenced_and_come_back() -> None:
         assert [group.members for group in results([clients[1].ready(2), clients[3].ready(2)])] == [(0, 1), (0, 1)]
 
 
-def test_processes_that_are_started_again_take_their_place() -> None:
+def test_restarted_process_replaces_the_old_incarnation() -> None:
     with coordinator() as server, job(server.address, pipelines=2) as work:
         first, old = work.start()
         for client in (first, old):
@@ -459,7 +461,7 @@ def test_processes_that_are_started_again_take_their_place() -> None:
             old.ready(1).result(SOON_S)
 
 
-def test_who_comes_back_after_the_end_is_told_so() -> None:
+def test_rejoining_after_the_end_raises_job_over() -> None:
     with coordinator() as server, job(server.address, pipelines=2) as work:
         first, second = work.start()
         first.suspect(1)
@@ -480,7 +482,7 @@ def test_too_few_replicas_end_the_job() -> None:
             first.ready(2).result(SOON_S)
 
 
-# --- the coordinator's own end
+# --- coordinator failure and exit
 
 
 @pytest.mark.integration
@@ -501,7 +503,7 @@ def test_a_killed_coordinator_fails_everything_at_once() -> None:
 
 
 @pytest.mark.integration
-def test_a_frozen_coordinator_is_borne_for_a_while() -> None:
+def test_clients_tolerate_a_briefly_frozen_coordinator() -> None:
     process, address = spawn_coordinator(KEY, "127.0.0.1")
     try:
         with job(address, heartbeat_timeout_s=0.4) as work:
@@ -536,7 +538,7 @@ def test_a_silent_coordinator_is_lost() -> None:
         process.wait()
 
 
-def test_an_error_in_a_callback_reaches_who_waits() -> None:
+def test_callback_error_reaches_pending_requests() -> None:
     def fail(pipeline: int, generation: int) -> None:
         raise RuntimeError("no such peer")
 
@@ -551,7 +553,7 @@ def test_an_error_in_a_callback_reaches_who_waits() -> None:
 
 
 @pytest.mark.integration
-def test_the_coordinator_ends_when_nobody_ever_came() -> None:
+def test_unused_coordinator_exits_when_stdin_closes() -> None:
     process, _ = spawn_coordinator(KEY, "127.0.0.1")
     assert process.stdin is not None
     process.stdin.close()
@@ -559,14 +561,14 @@ def test_the_coordinator_ends_when_nobody_ever_came() -> None:
 
 
 @pytest.mark.integration
-def test_sigterm_ends_it_with_status_0() -> None:
+def test_sigterm_exits_an_idle_coordinator_with_status_0() -> None:
     process, _ = spawn_coordinator(KEY, "127.0.0.1")
     process.terminate()
     assert process.wait(SOON_S) == 0
 
 
 @pytest.mark.integration
-def test_sigterm_while_workers_need_it_is_a_failure() -> None:
+def test_sigterm_with_active_workers_exits_with_a_failure() -> None:
     process, address = spawn_coordinator(KEY, "127.0.0.1")
     with job(address, pipelines=1) as work:
         work.start()
@@ -575,7 +577,7 @@ def test_sigterm_while_workers_need_it_is_a_failure() -> None:
 
 
 @pytest.mark.integration
-def test_it_imports_no_torch() -> None:
+def test_server_and_client_do_not_import_torch() -> None:
     code = (
         "import sys, pipeline.coordination.server, pipeline.coordination.rpc.client; sys.exit('torch' in sys.modules)"
     )

@@ -1,4 +1,4 @@
-"""Everything that is put into a report fits into a message, however long the job was."""
+"""Downsampling makes a rank's report fit into one message, however long the job ran."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def size(values: Any) -> int:
 
 
 def long_job(*, stops: int, updates: int, spans: int) -> dict[str, Any]:
-    """What a rank says at the end of it."""
+    """Return the values that a rank reports at the end of a long job."""
     report = RankReport(
         rank=3, host="w0", device="cpu", pipeline=1, stage=1, samples=10**9, seconds=1e6, versions=2, peak_bytes=10**9,
         bytes_sent=10**12, mixing={"waited_s": 1.5, "lost": [0, 2, 0]}, busy_s=9e5,
@@ -44,41 +44,41 @@ def long_job(*, stops: int, updates: int, spans: int) -> dict[str, Any]:
     ],
 )
 @pytest.mark.parametrize("workers", [1, 4096])
-def test_what_a_rank_says_of_a_very_long_job_fits_into_its_message(long: dict[str, int], workers: int) -> None:
+def test_report_of_a_very_long_job_fits_into_one_message(long: dict[str, int], workers: int) -> None:
     whole, limit = long_job(**long), share_bytes(workers)
     assert size(whole) > limit
-    said = json.loads(json.dumps(fit(whole, limit, newest=("spans",))))
-    assert limit / 3 < size(said) <= limit
-    report = RankReport.from_values(said["report"])
+    fitted = json.loads(json.dumps(fit(whole, limit, newest=("spans",))))
+    assert limit / 3 < size(fitted) <= limit
+    report = RankReport.from_values(fitted["report"])
     original = RankReport.from_values(whole["report"])
     assert (report.rank, report.samples, report.mixing) == (3, 10**9, original.mixing)
     if report.stretches:
         assert report.stretches[0] == original.stretches[0] and report.stretches[-1] == original.stretches[-1]
     if report.spans:
         assert report.spans == original.spans[-len(report.spans) :]
-    if said["curve"]:
-        assert said["curve"][0] == [0, 1.0] and said["curve"][-1][0] == long["updates"] - 1
+    if fitted["curve"]:
+        assert fitted["curve"][0] == [0, 1.0] and fitted["curve"][-1][0] == long["updates"] - 1
 
 
-def test_all_messages_together_fit_the_one_who_receives_them() -> None:
-    assert share_bytes(4) + 1024 < FRAME_BYTES  # with its key, its scope and its numbers
+def test_reports_of_all_workers_fit_the_receivers_limit() -> None:
+    assert share_bytes(4) + 1024 < FRAME_BYTES  # leaves room for the key, scope and sequence numbers
     for workers in (64, 512, 4096):
         assert workers * share_bytes(workers) <= RECEIVED_BYTES
 
 
-def test_what_fits_is_left_alone() -> None:
+def test_values_within_the_limit_are_unchanged() -> None:
     values = {"curve": [(1, 0.5)] * 100, "text": "x"}
     assert fit(values, size(values)) is values
 
 
-def test_short_lists_and_rows_stay_whole() -> None:
+def test_short_lists_and_rows_are_not_downsampled() -> None:
     values = {"curve": [[n, n / 7] for n in range(1000)], "lost": list(range(SHORT))}
-    said = fit(values, 700)
-    assert said["lost"] == values["lost"] and all(len(row) == 2 for row in said["curve"])
-    assert SHORT <= len(said["curve"]) < 100
+    fitted = fit(values, 700)
+    assert fitted["lost"] == values["lost"] and all(len(row) == 2 for row in fitted["curve"])
+    assert SHORT <= len(fitted["curve"]) < 100
 
 
-def test_what_cannot_be_thinned_is_an_error_that_says_why() -> None:
+def test_oversized_value_without_long_lists_raises() -> None:
     with pytest.raises(ValueError, match=r"1002 bytes without a list of more than 16 entries; 100 are taken"):
         fit("x" * 1000, 100)
 

@@ -1,4 +1,4 @@
-"""The group scheduler: single decisions, and its laws under random events. `test_virtual_jobs` has whole jobs."""
+"""The group scheduler: single decisions, and invariants under random events. `test_virtual_jobs` has whole jobs."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def wake(commands: Sequence[Form | WakeAt]) -> float:
     return time
 
 
-def test_a_round_closes_when_everybody_is_here() -> None:
+def test_round_closes_when_all_replicas_are_ready() -> None:
     scheduler = GroupScheduler(1, 3, Rules())
     assert forms(scheduler.handle(Ready(0, 2, 1), 0.0)) == []
     assert forms(scheduler.handle(Ready(0, 0, 1), 0.0005)) == []
@@ -40,7 +40,7 @@ def test_a_round_closes_when_everybody_is_here() -> None:
     assert scheduler.waiting(0) == ()
 
 
-def test_a_round_closes_at_its_deadline_without_the_late_ones() -> None:
+def test_round_closes_at_its_deadline_without_stragglers() -> None:
     scheduler = GroupScheduler(1, 3, Rules(wait="reference"))
     deadline = wake(scheduler.handle(Ready(0, 2, 1), 10.0))
     scheduler.handle(Ready(0, 0, 1), 10.0003)
@@ -49,7 +49,7 @@ def test_a_round_closes_at_its_deadline_without_the_late_ones() -> None:
     assert isinstance(form, Form) and form.members == (0, 2) and "over" in form.reason
 
 
-def test_the_reference_waits_twice_as_long_after_being_alone_and_less_after_company() -> None:
+def test_sdpipe_wait_doubles_after_a_singleton_and_shrinks_after_a_group() -> None:
     scheduler = GroupScheduler(1, 2, Rules(wait="reference", connect_within=1000))
     waits, now = [], 0.0
     for _ in range(6):
@@ -65,18 +65,18 @@ def test_the_reference_waits_twice_as_long_after_being_alone_and_less_after_comp
     assert wake(scheduler.handle(Ready(0, 0, 1), now + 1)) - now - 1 == pytest.approx(1e-5)
 
 
-def test_deadlines_are_stored_so_that_rounding_cannot_make_them_spin() -> None:
-    """`now - since >= wait` is false for ever for some floats: the tick that was asked for must close the round."""
+def test_tick_at_the_deadline_closes_the_round_despite_rounding() -> None:
+    """`now - since >= wait` stays false for some floats, so the scheduler has to store the deadline itself."""
     for number in range(1000):
-        now = draw(number) % 10**12 / 10**3 + 0.1 * number  # far from zero, odd in binary
+        now = draw(number) % 10**12 / 10**3 + 0.1 * number  # large, and inexact in binary
         for rules in (Rules(), Rules(wait="reference")):
             scheduler = GroupScheduler(1, 2, rules)
             deadline = wake(scheduler.handle(Ready(0, 0, 1), now))
             assert forms(scheduler.handle(Tick(), deadline)) == [(0,)]
 
 
-def test_two_fast_replicas_do_not_pair_for_ever() -> None:
-    """The connection rule is asked before "the group is full"."""
+def test_two_fast_replicas_do_not_exclude_a_third_forever() -> None:
+    """The connectivity rule takes precedence over a full group."""
     scheduler, limit = GroupScheduler(1, 3, Rules(max_group=2, connect_within=10, wait="reference")), 10
     for round_ in range(30):
         scheduler.handle(Ready(0, 0, round_), round_)
@@ -90,7 +90,7 @@ def test_two_fast_replicas_do_not_pair_for_ever() -> None:
     assert scheduler.holding is None
 
 
-def test_a_slow_one_is_in_some_group_within_the_bound_and_only_then_waited_for() -> None:
+def test_straggler_is_waited_for_only_at_the_connectivity_bound() -> None:
     scheduler = GroupScheduler(1, 2, Rules(connect_within=5, wait="reference"))
     for step in range(4):
         scheduler.handle(Ready(0, 0, step), step)
@@ -101,7 +101,7 @@ def test_a_slow_one_is_in_some_group_within_the_bound_and_only_then_waited_for()
     assert form == Form(0, 5, (0, 1), "connects replicas that had not met in 4 rounds")
 
 
-def test_a_large_group_is_split_evenly_among_those_who_have_not_met_for_longest() -> None:
+def test_large_group_is_split_evenly_by_least_recent_contact() -> None:
     scheduler, met = GroupScheduler(1, 8, Rules(max_group=2, wait="reference", connect_within=1000)), Counter()
     for round_ in range(7):
         formed = []
@@ -113,7 +113,7 @@ def test_a_large_group_is_split_evenly_among_those_who_have_not_met_for_longest(
 
 
 @given(st.integers(2, 40), st.integers(2, 9))
-def test_nobody_is_alone_where_a_pair_was_possible(count: int, max_group: int) -> None:
+def test_splitting_avoids_singleton_groups(count: int, max_group: int) -> None:
     scheduler = GroupScheduler(1, count, Rules(max_group=max_group))
     sizes = sorted(
         len(form) for pipeline in range(count) for form in forms(scheduler.handle(Ready(0, pipeline, 1), 0.0))
@@ -123,7 +123,7 @@ def test_nobody_is_alone_where_a_pair_was_possible(count: int, max_group: int) -
     assert len(sizes) == -(-count // max_group)
 
 
-def test_a_final_round_has_everybody_and_ordinary_rounds_go_on_until_then() -> None:
+def test_final_round_waits_for_all_while_ordinary_rounds_continue() -> None:
     scheduler = GroupScheduler(1, 3, Rules())
     assert forms(scheduler.handle(Final(0, 1), 0.0)) == []
     scheduler.handle(Ready(0, 0, 1), 0.0)
@@ -135,7 +135,7 @@ def test_a_final_round_has_everybody_and_ordinary_rounds_go_on_until_then() -> N
 
 
 @pytest.mark.parametrize("policy", ["partial", "all", "matching"])
-def test_who_leaves_is_not_waited_for(policy: Any) -> None:
+def test_departed_pipeline_is_not_waited_for(policy: Any) -> None:
     scheduler = GroupScheduler(1, 3, Rules(policy=policy, connect_within=1))
     for pipeline in (0, 1):
         scheduler.handle(Ready(0, pipeline, 1), 0.0)
@@ -146,7 +146,7 @@ def test_who_leaves_is_not_waited_for(policy: Any) -> None:
     assert scheduler.live == {0}
 
 
-def test_who_asks_twice_or_is_not_live_is_refused() -> None:
+def test_duplicate_or_invalid_events_are_rejected() -> None:
     scheduler = GroupScheduler(2, 2, Rules(), live=[0])
     scheduler.handle(Final(0, 0), 0.0)
     scheduler.handle(Entered(1), 0.0)
@@ -163,7 +163,7 @@ def test_who_asks_twice_or_is_not_live_is_refused() -> None:
         waiting.handle(Final(0, 0), 0.0)
 
 
-def test_wrong_rules_are_refused() -> None:
+def test_invalid_rules_are_rejected() -> None:
     with pytest.raises(UserError, match="unknown policy 'some'; choose from"):
         Rules(policy="some")  # type: ignore[arg-type]
     with pytest.raises(UserError, match="--max-group 1"):
@@ -191,7 +191,7 @@ def test_a_partner_that_has_passed_a_step_is_not_waited_for() -> None:
     assert forms(scheduler.handle(Ready(0, 0, 5), 0.0)) == [(0, 1)]
 
 
-def test_hosts_average_among_themselves_and_all_with_all() -> None:
+def test_host_scope_groups_by_host_and_the_default_scope_groups_all() -> None:
     scheduler = GroupScheduler(1, 4, Rules(policy="all"), hosts=[["a", "a", "b", "b"]])
     scheduler.handle(Ready(0, 0, 1, "host"), 0.0)
     scheduler.handle(Ready(0, 2, 1, "host"), 0.0)
@@ -202,8 +202,8 @@ def test_hosts_average_among_themselves_and_all_with_all() -> None:
     assert forms(scheduler.handle(Ready(0, 2, 2), 0.0)) == [(0, 1, 2, 3)]
 
 
-def test_a_pipeline_that_joins_misses_the_meetings_that_another_stage_has_had() -> None:
-    """Else 0 would meet 1 in its step 6 at stage 0 and in its step 5 at stage 1, and both could wait for ever."""
+def test_joiner_skips_rounds_that_another_stage_has_completed() -> None:
+    """Otherwise 0 would meet 1 in step 6 at stage 0 but in step 5 at stage 1, which can deadlock."""
     scheduler = GroupScheduler(2, 2, Rules(policy="all"), live=[0])
     scheduler.handle(Ready(1, 0, 5), 0.0)
     scheduler.handle(Entered(1), 0.0)
@@ -218,7 +218,7 @@ def formed(scheduler: GroupScheduler, *events: Ready | Final | Left | Entered) -
     return [members for event in events for members in forms(scheduler.handle(event, 0.0))]
 
 
-def test_after_a_final_average_all_stages_count_meetings_alike() -> None:
+def test_final_average_realigns_the_round_counts_of_all_stages() -> None:
     scheduler = GroupScheduler(2, 2, Rules(policy="all"))
     formed(scheduler, *(Ready(stage, pipeline, 1) for stage in (0, 1) for pipeline in (0, 1)))
     formed(scheduler, Final(0, 1), Final(1, 1), Ready(0, 0, 2), Ready(1, 0, 2))
@@ -226,7 +226,7 @@ def test_after_a_final_average_all_stages_count_meetings_alike() -> None:
     assert formed(scheduler, Entered(0), Ready(0, 1, 3), Ready(0, 0, 3)) == [(0, 1)]
 
 
-def test_a_joiner_does_not_miss_the_final_average_in_place_of_a_meeting_of_a_lost_pipeline() -> None:
+def test_joiner_does_not_skip_the_final_average_for_a_lost_pipelines_round() -> None:
     scheduler = GroupScheduler(2, 3, Rules(policy="all"), live=[0, 1])
     assert formed(scheduler, Ready(1, 0, 1), Ready(1, 1, 1), Final(1, 0), Ready(1, 1, 2)) == [(0, 1), (1,)]
     assert formed(scheduler, Entered(2), Left((1,)), Ready(0, 2, 3), Ready(0, 0, 1)) == [(0,)]
@@ -234,14 +234,14 @@ def test_a_joiner_does_not_miss_the_final_average_in_place_of_a_meeting_of_a_los
     assert formed(scheduler, Final(0, 2)) == [(0, 2)]
 
 
-def test_two_joiners_meet_at_each_stage_after_the_same_number_of_their_own_meetings() -> None:
+def test_two_joiners_meet_at_the_same_round_on_every_stage() -> None:
     scheduler = GroupScheduler(2, 3, Rules(policy="all"), live=[0])
     assert formed(scheduler, Ready(1, 0, 1), Entered(1), Ready(1, 0, 2), Ready(1, 1, 2)) == [(0,), (0, 1)]
     assert formed(scheduler, Entered(2), Left((0,)), Ready(0, 2, 3), Ready(0, 1, 2)) == [(1,)]
     assert formed(scheduler, Ready(0, 1, 3)) == [(1, 2)]
 
 
-# --- laws under any order of events
+# --- invariants under any order of events
 
 operations = st.lists(
     st.tuples(
@@ -266,11 +266,11 @@ any_rules = st.builds(
 def test_groups_are_disjoint_answered_once_and_connected(
     rules: Rules, stages: int, pipelines: int, todo: list[tuple[str, int, int]], pauses: list[float]
 ) -> None:
-    """Whatever happens in whatever order; at the end everybody drains and every request has been answered."""
+    """After any sequence of events, all replicas can drain and every request gets a reply."""
     scheduler, steps, now = CheckedScheduler(stages, pipelines, rules), Counter[tuple[int, int]](), 0.0
     wakes: list[float] = []
 
-    def happens(event: Ready | Final | Left | Entered | Tick) -> None:
+    def handle(event: Ready | Final | Left | Entered | Tick) -> None:
         for command in scheduler.handle(event, now):
             if isinstance(command, WakeAt):
                 heapq.heappush(wakes, command.time)
@@ -281,28 +281,28 @@ def test_groups_are_disjoint_answered_once_and_connected(
         free = pipeline in scheduler.live and pipeline not in scheduler.open[stage]
         if name == "ready" and free:
             steps[stage, pipeline] += 1
-            happens(Ready(stage, pipeline, steps[stage, pipeline]))
+            handle(Ready(stage, pipeline, steps[stage, pipeline]))
         elif name == "final" and free:
-            happens(Final(stage, pipeline))
+            handle(Final(stage, pipeline))
         elif name == "left" and pipeline in scheduler.live:
-            happens(Left((pipeline,)))
+            handle(Left((pipeline,)))
         elif name == "joined" and pipeline not in scheduler.live:
-            happens(Entered(pipeline))
+            handle(Entered(pipeline))
         elif name == "tick":
-            happens(Tick())
-    for _ in range(2 * stages * pipelines + 2):  # everybody who is answered drains; a late one may need two finals
+            handle(Tick())
+    for _ in range(2 * stages * pipelines + 2):  # drain every replica; a joiner may need two finals
         for stage in range(stages):
             for pipeline in sorted(scheduler.live):
                 if pipeline not in scheduler.open[stage] and scheduler.open[stage]:
-                    happens(Final(stage, pipeline))
+                    handle(Final(stage, pipeline))
         while wakes:
             now = max(now, heapq.heappop(wakes))
-            happens(Tick())
+            handle(Tick())
     assert "ready" not in [kind for waiting in scheduler.open for kind in waiting.values()]
 
 
-def test_in_the_background_nobody_goes_alone_although_others_are_a_step_away() -> None:
-    """Request at the end of a step, computing goes on: phases drift apart, and waiting costs nothing."""
+def test_hidden_wait_avoids_singleton_groups_when_phases_drift() -> None:
+    """With overlapped sync, replicas keep computing after a request, so their phases drift and waiting is free."""
     alone = {}
     for wait in ("hidden", "reference"):
         scheduler, events, wakes = GroupScheduler(1, 4, Rules(wait=wait)), [(0.005, p) for p in range(4)], []

@@ -1,4 +1,4 @@
-"""A replacement recovers the coordinator's exact state from its journal, or refuses to start."""
+"""A replacement coordinator recovers the exact state from the journal, or refuses to start."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from pipeline.simulation.fuzz.jobs import LONGEST_S, Case, first_violation
 
 
 class OneWorker:
-    """A job of one worker, which has begun a segment of 100 batches."""
+    """A job of one worker that has begun a segment of 100 batches."""
 
     def __init__(self, storage: JournalStorage, snapshot_every: int = 1000) -> None:
         self.storage, self.now = storage, 0.0
@@ -50,7 +50,7 @@ class OneWorker:
 
 
 @pytest.mark.parametrize("snapshot_every", [1, 3, 1000])
-def test_a_reply_that_died_with_the_coordinator_is_repeated_and_rounds_go_on(snapshot_every: int) -> None:
+def test_reply_lost_with_the_coordinator_is_resent_and_rounds_continue(snapshot_every: int) -> None:
     job = OneWorker(MemoryStorage(), snapshot_every)
     with pytest.raises(Malformed):
         job.machine.handle(b"stranger", b"not JSON", 0.0)
@@ -62,7 +62,7 @@ def test_a_reply_that_died_with_the_coordinator_is_repeated_and_rounds_go_on(sna
     assert job.ask(NextBatch(0, 1)) == 1 and job.machine.live == (0,)
 
 
-def test_a_record_that_was_cut_short_is_ignored_and_a_changed_one_is_refused() -> None:
+def test_truncated_record_is_ignored_and_a_corrupt_journal_is_rejected() -> None:
     storage = MemoryStorage()
     job = OneWorker(storage)
     whole = storage.read()
@@ -82,12 +82,12 @@ def test_snapshots_keep_the_journal_short() -> None:
     assert len(list(read_records(job.storage.read()))) < 200
 
 
-def test_a_snapshot_builds_state_classes_only() -> None:
+def test_snapshot_unpickles_only_state_classes() -> None:
     with pytest.raises(ValueError, match="no part of the coordinator's state"):
         load_state(pickle.dumps(Path("x")), ())
 
 
-def test_one_coordinator_at_a_time_has_the_file(tmp_path: Path) -> None:
+def test_journal_file_is_locked_by_one_coordinator_at_a_time(tmp_path: Path) -> None:
     first = JournalFile(tmp_path / "journal")
     job = OneWorker(first)
     assert job.ask(NextBatch(0, 0)) == 0

@@ -1,4 +1,4 @@
-"""Messages as typed values: what is written is read back, and what is not of its type is no message."""
+"""Typed RPC messages: round trips, validation of fields, and the membership phases."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ values = st.recursive(
 
 
 def of_type(hint: Any) -> st.SearchStrategy[Any]:
-    """Values that a field of this type may have."""
+    """Return a Hypothesis strategy for a field of this type."""
     origin, inner = get_origin(hint), get_args(hint)
     if hint is Any:
         return values
@@ -57,14 +57,15 @@ MESSAGES = sorted({*CLASSES, *NOTIFICATIONS.values()}, key=lambda cls: cls.__nam
 @pytest.mark.parametrize("cls", MESSAGES, ids=lambda cls: cls.__name__)
 @settings(max_examples=20, deadline=None)
 @given(data=st.data())
-def test_every_message_that_is_written_is_read_back(cls: type[Message], data: st.DataObject) -> None:
+def test_every_message_round_trips(cls: type[Message], data: st.DataObject) -> None:
     hints = get_type_hints(cls)
     message = cls(*[data.draw(of_type(hint)) for hint in hints.values()])
     assert read(cls, parse(write(message)), "it") == message
 
 
-def test_every_question_has_a_handler() -> None:
-    assert {kind.request for kind in REQUESTS.values()} == {*HANDLERS, Hello}  # the first one makes the job
+def test_every_request_has_a_handler() -> None:
+    # Hello has no handler: it creates the job
+    assert {kind.request for kind in REQUESTS.values()} == {*HANDLERS, Hello}
 
 
 @pytest.mark.parametrize(
@@ -76,12 +77,12 @@ def test_every_question_has_a_handler() -> None:
         ({"segment": None, "k": 7}, "batch: segment = None"),
     ],
 )
-def test_a_field_that_is_missing_or_of_another_type_is_named(raw: dict[str, Any], complaint: str) -> None:
+def test_missing_or_mistyped_field_is_named(raw: dict[str, Any], complaint: str) -> None:
     with pytest.raises(Malformed, match=complaint):
         read(NextBatch, raw, "batch")
 
 
-def test_what_a_field_is_made_of_is_checked_as_well() -> None:
+def test_nested_field_types_are_checked() -> None:
     known = parse(write(WelcomeReply(0, False, 0, 0, (0, 1), (0, 0), ((0, "a"), (1, "b")))))
     assert read(WelcomeReply, known, "it").peers == ((0, "a"), (1, "b"))
     for change in ({"live": [0, "1"]}, {"live": 0}, {"peers": [[0, "a", 1]]}, {"peers": [["a", 0]]}, {"peers": [0]}):
@@ -89,7 +90,7 @@ def test_what_a_field_is_made_of_is_checked_as_well() -> None:
             read(WelcomeReply, {**known, **change}, "it")
 
 
-def test_values_that_do_not_fit_together_are_malformed() -> None:
+def test_inconsistent_job_rules_are_malformed() -> None:
     hello = parse(write(Hello(0, 0, 0, "", 9.0, RULES)))
     with pytest.raises(Malformed, match=r"hello: rules = .*: hosts do not match"):
         read(Hello, {**hello, "rules": {**hello["rules"], "stages": 1}}, "hello")
@@ -97,7 +98,7 @@ def test_values_that_do_not_fit_together_are_malformed() -> None:
         JobRules(**{**asdict(RULES), "heartbeat_timeout_s": 0.0})
 
 
-def test_the_same_answer_goes_to_many_questions() -> None:
+def test_one_reply_is_encoded_for_several_requests() -> None:
     assert JSON_SERIALIZER.encode_replies(Gathered(0.5), 3, 12) == [
         b'{"n":3,"value":0.5,"rows":null}',
         b'{"n":12,"value":0.5,"rows":null}',
@@ -108,7 +109,7 @@ def test_the_same_answer_goes_to_many_questions() -> None:
 # --- the phases of a pipeline
 
 
-def test_a_turn_that_a_phase_does_not_know_names_both() -> None:
+def test_invalid_transition_error_names_phase_and_transition() -> None:
     with pytest.raises(ValueError, match="a pipeline that is finished cannot lose"):
         after("finished", "lose")
     for turn, known in TRANSITIONS.items():

@@ -1,4 +1,4 @@
-"""Sessions against a real Director, with messages delivered by hand: what a worker believes after a cut connection."""
+"""Sessions against the real state machine, with messages delivered by hand: a worker's view after a reconnect."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Network:
         self.state_machine = CoordinatorStateMachine(0.0)
         self.sessions = [Session(Hello(0, pipeline, 0, f"host{pipeline}", 9.0, rules)) for pipeline in range(pipelines)]
         self.cut: set[int] = set()
-        self.answers: dict[tuple[int, int], tuple[Any, tuple[int, ...]]] = {}  # with who seemed live on arrival
+        self.answers: dict[tuple[int, int], tuple[Any, tuple[int, ...]]] = {}  # (reply, live pipelines on arrival)
         for pipeline, session in enumerate(self.sessions):
             session.connected(0.0)
             self.ask(pipeline, session.hello)
@@ -63,7 +63,7 @@ class Network:
         assert pipeline in self.state_machine.live
 
     def reconnect(self, pipeline: int) -> None:
-        """As with ZeroMQ, what was queued during the outage is sent before anything else."""
+        """Restore the connection; as with ZeroMQ, messages queued during the outage are sent first."""
         session = self.sessions[pipeline]
         queued = session.payloads()
         self.cut.remove(pipeline)
@@ -72,7 +72,7 @@ class Network:
 
 
 @pytest.mark.parametrize("rejoins", [False, True])
-def test_a_late_group_has_the_generations_that_it_was_formed_with(rejoins: bool) -> None:
+def test_delayed_group_reply_keeps_the_generations_it_was_formed_with(rejoins: bool) -> None:
     network = Network(3)
     network.lose(1)
     network.rejoin(1)
@@ -87,7 +87,7 @@ def test_a_late_group_has_the_generations_that_it_was_formed_with(rejoins: bool)
 
 
 @pytest.mark.parametrize("message", [JoinGroup(1, ""), AwaitClock(0), GatherValue("key", True, "all", "all")])
-def test_answers_on_a_new_connection_wait_for_the_membership_changes_that_were_missed(message: Message) -> None:
+def test_replies_after_a_reconnect_wait_for_missed_membership_changes(message: Message) -> None:
     network = Network(3)
     network.lose(1)
     network.cut.add(0)

@@ -1,4 +1,4 @@
-"""Gradients that are still on their way when the next forward begins: it waits for what it needs, and that is all."""
+"""Overlap of communication with the next forward, which waits only for the parameters that it needs."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ from tests.unit.replicas.test_p2p import KEY, PATIENCE_S, communicators
 from tests.unit.stage.test_equivalence import bert_job, mlp_job
 
 
-class LastMoment(NoReducer):
-    """Gradients that come when somebody waits for them; until then there is nonsense in their place."""
+class LazyReducer(NoReducer):
+    """A reducer that delivers each gradient only when it is waited for; until then the gradient is NaN."""
 
     def __init__(self, weights: Weights) -> None:
         self._weights = weights
@@ -76,14 +76,14 @@ JOBS = {
 
 
 @pytest.mark.parametrize("name", JOBS)
-def test_gradients_that_come_late_change_nothing(name: str) -> None:
-    """Bit for bit; also what the optimiser remembers."""
+def test_deferred_gradients_give_the_same_result(name: str) -> None:
+    """Weights and optimiser state are bitwise equal."""
 
     def trained(job: Job) -> dict[str, Tensor]:
         return run_threads(job, local_transports(job.workers, laps=job.stages_per_worker, timeout_s=60))[1]
 
     job = JOBS[name]
-    assert_equal(trained(replace(job, reducer=LastMoment)), trained(job), tolerance=0)
+    assert_equal(trained(replace(job, reducer=LazyReducer)), trained(job), tolerance=0)
 
 
 def stage_of(optimizer: OptimizerFactory | str = "sgd") -> Stage:
@@ -99,11 +99,11 @@ def step(stage: Stage, number: int) -> None:
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw", "lars", "lamb", "adam", "rmsprop", "adagrad", "signum"])
-def test_every_rule_can_move_parameters_one_after_another(optimizer: str) -> None:
+def test_every_optimiser_can_update_parameters_incrementally(optimizer: str) -> None:
     states = []
     for late in (False, True):
         stage = stage_of(optimizer)
-        reducer = LastMoment(stage.weights) if late else NoReducer()
+        reducer = LazyReducer(stage.weights) if late else NoReducer()
         for number in range(4):
             step(stage, number)
             reducer.finish()
@@ -112,9 +112,9 @@ def test_every_rule_can_move_parameters_one_after_another(optimizer: str) -> Non
     assert all(torch.equal(one, other) for one, other in zip(*states, strict=True))
 
 
-def test_a_forward_asks_for_each_blocks_gradients_when_it_comes_to_it() -> None:
+def test_forward_waits_for_gradients_block_by_block() -> None:
     stage = stage_of()
-    reducer = LastMoment(stage.weights)
+    reducer = LazyReducer(stage.weights)
     step(stage, 0)
     reducer.finish()
     stage.update(0.1)
@@ -125,8 +125,8 @@ def test_a_forward_asks_for_each_blocks_gradients_when_it_comes_to_it() -> None:
     assert reducer.asked[-1] == last.offset + last.size
 
 
-def test_a_forward_that_waits_for_weights_is_a_wait_and_a_forward() -> None:
-    """In what is recorded, and in how long the worker was busy."""
+def test_wait_inside_a_forward_is_recorded_as_a_separate_span() -> None:
+    """The wait does not count as busy time either."""
     stage, spans = stage_of(), []
     inputs, targets = classification_batch(0)
     hooks = Hooks(
@@ -150,10 +150,10 @@ def test_a_forward_that_waits_for_weights_is_a_wait_and_a_forward() -> None:
     assert executor.busy_s == pytest.approx(sum(end - start for name, start, end in spans if name[0] in "FBU"))
 
 
-def test_who_copies_the_weights_meanwhile_gets_all_of_the_update() -> None:
-    """On a thread of its own, while the forward is in the middle of the model."""
+def test_concurrent_state_copy_sees_the_complete_update() -> None:
+    """Another thread copies the weights while the forward is halfway through the model."""
     stage, plain = stage_of(), stage_of()
-    reducer = LastMoment(stage.weights)
+    reducer = LazyReducer(stage.weights)
     for each in (stage, plain):
         step(each, 0)
     reducer.finish()
@@ -173,17 +173,17 @@ def test_who_copies_the_weights_meanwhile_gets_all_of_the_update() -> None:
     assert isinstance(middle, nn.Module)
     middle.register_forward_pre_hook(copy)
     step(stage, 1)
-    step(plain, 1)  # autograd would notice weights that were written to since the forward
+    step(plain, 1)  # autograd would detect weights modified since the forward
     assert_equal(copies[0], plain.model_state(), tolerance=0)
     gradients = zip(stage.weights.gradients, plain.weights.gradients, strict=True)
     assert all(torch.equal(one, other) for one, other in gradients if one is not None and other is not None)
 
 
-# --- from servers
+# --- with parameter servers
 
 
-class Alone:
-    """The groups of a replica that has no others."""
+class SingleReplicaGroups:
+    """A fake coordinator client for a job with a single replica."""
 
     live, fenced, generations, lost_servers = (0,), False, {}, frozenset[int]()
 
@@ -198,8 +198,8 @@ class Alone:
     clock = pushed = nobody
 
 
-class Reluctant(ShardStore):
-    """A server that gives two slices of what it is asked for, and the rest when a model's first block has been run."""
+class StallingStore(ShardStore):
+    """A server that replies with two slices and holds back the rest until the model's first block has run."""
 
     def __init__(self, stage: Stage, stream: str) -> None:
         super().__init__()
@@ -207,7 +207,7 @@ class Reluctant(ShardStore):
         stage.chunks[0].blocks[0].module.register_forward_hook(lambda *_: self._go_on.set())
 
     def ask(self) -> None:
-        """From now on."""
+        """Start holding back slices again."""
         self._left = 2
         self._go_on.clear()
 
@@ -219,17 +219,17 @@ class Reluctant(ShardStore):
 
 
 @contextmanager
-def contacts_to(store: ShardStore) -> Iterator[tuple[CommContext, ThreadRunner]]:
-    """Those of a replica without others, and a thread beside it."""
+def connected_to(store: ShardStore) -> Iterator[tuple[CommContext, ThreadRunner]]:
+    """Connect a single replica to a server with `store`; yield its context and a background runner."""
     with communicators(1) as (p2p,):
-        there, beside = (
+        there, runner = (
             TcpCommunicator(server(0), KEY, timeout_s=PATIENCE_S),
             ThreadRunner("exchanging", longest_s=PATIENCE_S),
         )
         serve(there, store)
         p2p.set_peers({server(0): there.address}, {}, 0)
-        yield CommContext(Alone(), p2p, MixStats(), 0, 0, shares=(1.0,)), beside
-        beside.close()
+        yield CommContext(SingleReplicaGroups(), p2p, MixStats(), 0, 0, shares=(1.0,)), runner
+        runner.close()
         there.close()
 
 
@@ -240,14 +240,14 @@ def sync_with(stage: Stage, kind: str) -> Synchroniser:
     return sync
 
 
-def test_a_forward_begins_when_the_first_slices_of_the_mean_gradient_are_there() -> None:
+def test_forward_starts_with_the_first_slices_of_the_mean_gradient() -> None:
     stage, plain = stage_of(), stage_of()
-    store = Reluctant(stage, "mean")
-    with contacts_to(store) as (comm_context, beside):
+    store = StallingStore(stage, "mean")
+    with connected_to(store) as (comm_context, runner):
         sync = sync_with(stage, "dist_sync")
         mixer = NoMixer()
         reducer = SynchroniserReducer(
-            stage.weights, StageVector(stage), sync, comm_context, mixer, background_runner=beside
+            stage.weights, StageVector(stage), sync, comm_context, mixer, background_runner=runner
         )
         for number in range(3):
             step(stage, number)
@@ -263,22 +263,22 @@ def test_a_forward_begins_when_the_first_slices_of_the_mean_gradient_are_there()
     assert_equal(found, plain.model_state(), tolerance=0)
 
 
-def test_a_forward_begins_when_the_first_weights_of_the_servers_are_there() -> None:
-    """As if it had waited for all of them."""
+def test_forward_starts_with_the_first_slices_of_the_servers_weights() -> None:
+    """The result equals that of waiting for all slices."""
     states = []
     for kind in (ReceivingMixer, Mixer):
         stage = stage_of(GradientStash)
-        store = Reluctant(stage, "step") if kind is ReceivingMixer else ShardStore()
-        with contacts_to(store) as (comm_context, beside):
+        store = StallingStore(stage, "step") if kind is ReceivingMixer else ShardStore()
+        with connected_to(store) as (comm_context, runner):
             vector, sync = StageVector(stage, gradients=True), sync_with(stage, "dist_async")
-            background = beside if kind is ReceivingMixer else InlineRunner()
+            background = runner if kind is ReceivingMixer else InlineRunner()
             mixer = kind(vector, sync, comm_context, guard=nullcontext(), background=background)
             for number in range(3):
                 mixer.request(0.1)
                 step(stage, number)
                 stage.update(0.1)
                 mixer.updated()
-                if isinstance(store, Reluctant):
+                if isinstance(store, StallingStore):
                     store.ask()
                 mixer.mix()
             stage.chunks[0].blocks[0].module(torch.zeros(1, 12))
@@ -287,8 +287,8 @@ def test_a_forward_begins_when_the_first_weights_of_the_servers_are_there() -> N
     assert all(not torch.equal(states[0][name], begun) for name, begun in stage_of().model_state().items())
 
 
-class Counting(ShardStore):
-    """A server that counts the slices with which it has made updates."""
+class CountingStore(ShardStore):
+    """A server that counts the slices that it has updated."""
 
     steps = 0
 
@@ -298,28 +298,31 @@ class Counting(ShardStore):
 
 
 def trained_on_servers(kind: type[Mixer], late: frozenset[str] | None) -> tuple[dict[str, Tensor], list[float]]:
-    """Weights after three updates, and the part of each that was made before its U; `late` None: nothing is early."""
-    stage, store, parts = stage_of(GradientStash), Counting(), []
-    with contacts_to(store) as (comm_context, beside):
+    """Return the weights after three updates, and the fraction of each that the server applied before the U action.
+
+    With `late` None, no gradient is sent early.
+    """
+    stage, store, parts = stage_of(GradientStash), CountingStore(), []
+    with connected_to(store) as (comm_context, runner):
         vector, sync = StageVector(stage, gradients=True), sync_with(stage, "dist_async")
 
         def early(send: Any) -> EarlyGradients:
-            return EarlyGradients(stage.weights, vector, late=late, send=send, background=beside)
+            return EarlyGradients(stage.weights, vector, late=late, send=send, background=runner)
 
         mixer = kind(
-            vector, sync, comm_context, guard=nullcontext(), background=beside, early=None if late is None else early
+            vector, sync, comm_context, guard=nullcontext(), background=runner, early=None if late is None else early
         )
         for number in range(3):
             mixer.request(0.1 / (1 + number))
             step(stage, number)
-            beside.start(lambda: None).result()
+            runner.start(lambda: None).result()
             parts.append(store.steps / max(1, len(sync.slices)) - number)
             stage.update(0.0)
             mixer.updated()
             mixer.wait()
             mixer.mix()
         state = {name: tensor.clone() for name, tensor in stage.model_state().items()}
-        beside.start(lambda: None).result()
+        runner.start(lambda: None).result()
     assert {changes for *_, changes in store.ledger()} == {3}
     return state, parts
 
@@ -329,7 +332,7 @@ def trained_on_servers(kind: type[Mixer], late: frozenset[str] | None) -> tuple[
 def test_servers_update_the_last_layers_while_the_backward_runs(
     kind: type[Mixer], tied: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With the same bits as after it. Not at the first update, which brings them the weights."""
+    """The result is bitwise that of sending afterwards. The first update is not early: it initialises the servers."""
     monkeypatch.setattr("pipeline.replicas.comm_overlap.LEAST", 1)
     late = frozenset({stage_of().weights.slots[0].name} if tied else ())
     found, (first, *others) = trained_on_servers(kind, late)
@@ -337,24 +340,24 @@ def test_servers_update_the_last_layers_while_the_backward_runs(
     assert_equal(found, trained_on_servers(Mixer, None)[0], tolerance=0)
 
 
-def test_what_never_comes_stays_as_it_was_and_errors_are_raised() -> None:
-    beside = ThreadRunner("bringing", longest_s=PATIENCE_S)
+def test_incoming_vector_keeps_undelivered_elements_and_raises_errors() -> None:
+    runner = ThreadRunner("bringing", longest_s=PATIENCE_S)
     some = IncomingVector(torch.zeros(4))
-    some.fill_with(lambda: some.put(torch.ones(2)), beside)
+    some.fill_with(lambda: some.put(torch.ones(2)), runner)
     some.wait(4)
     assert some.x.tolist() == [1, 1, 0, 0]
 
     def fill_with() -> None:
-        for _ in range(2):  # the second time as after a connection that broke
+        for _ in range(2):  # the second pass is a retry after a broken connection
             other.begin()
             other.put(torch.full((2,), 5.0))
         other.put(torch.full((1,), 6.0))
         raise PeerLost("gone")
 
     other = IncomingVector(torch.zeros(4))
-    other.fill_with(fill_with, beside)
+    other.fill_with(fill_with, runner)
     other.wait(3)
     assert other.x.tolist() == [5, 5, 6, 0]
     with pytest.raises(PeerLost, match="gone"):
         other.wait(4)
-    beside.close()
+    runner.close()

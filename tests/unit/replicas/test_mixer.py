@@ -1,4 +1,4 @@
-"""Mixers: the same dialogue at once, during the next step, or at any time; replicas are threads, wires are dicts."""
+"""Mixers with blocking, overlapped and asynchronous timing; replicas are threads that share an in-memory network."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ WAIT_S = 20.0
 
 
 class Room:
-    """Everybody of a job: groups are of all, averages and swaps go through memory."""
+    """State shared by all replicas of a job: every group has all of them, and averages and swaps go through memory."""
 
     def __init__(self, size: int) -> None:
         self.live = tuple(range(size))
@@ -52,7 +52,7 @@ class Room:
 
 
 class VirtualNetwork:
-    """Client and mesh of one replica."""
+    """One replica's fake coordinator client and peer-to-peer communicator."""
 
     def __init__(self, room: Room, pipeline: int, error: Exception | None = None) -> None:
         self.room, self.pipeline, self.error = room, pipeline, error
@@ -91,7 +91,7 @@ class VirtualNetwork:
 
 
 class Weights:
-    """A vector without a stage."""
+    """A stand-in for `StageVector` that needs no stage."""
 
     def __init__(self, x: Tensor) -> None:
         self.x, self.size = x, x.numel()
@@ -127,7 +127,7 @@ def step(mixer: Any, weights: Weights, change: float = 0.0) -> None:
     mixer.mix()
 
 
-def together(*acts: Callable[[], object]) -> None:
+def run_concurrently(*acts: Callable[[], object]) -> None:
     threads = [threading.Thread(target=act) for act in acts]
     for thread in threads:
         thread.start()
@@ -150,12 +150,12 @@ def test_blocking_replicas_are_equal_after_a_group_of_all() -> None:
     mixers = [
         mixer_of(weights, PartialReduce(timing="blocking"), comm_context(room, n)) for n, weights in enumerate(models)
     ]
-    together(*(lambda m=m, w=w: step(m, w, 1.0) for m, w in zip(mixers, models, strict=True)))  # type: ignore[misc]
+    run_concurrently(*(lambda m=m, w=w: step(m, w, 1.0) for m, w in zip(mixers, models, strict=True)))  # type: ignore[misc]
     for weights in models:
         torch.testing.assert_close(weights.x, before + 1.0)
 
 
-def test_a_step_without_an_average_leaves_everything_alone() -> None:
+def test_step_without_an_average_keeps_the_weights() -> None:
     (weights,) = replicas(1)
     before = weights.read()
     sync = LocalSgd(LocalSteps(local_steps=2))
@@ -165,7 +165,7 @@ def test_a_step_without_an_average_leaves_everything_alone() -> None:
 
 
 @pytest.mark.parametrize("error", [GroupBroken(1), Fenced("away")])
-def test_a_group_that_breaks_leaves_the_weights_as_they_are(error: Exception) -> None:
+def test_broken_group_keeps_the_weights(error: Exception) -> None:
     (weights,) = replicas(1)
     before, broken = weights.read(), comm_context(Room(2), 0, error)
     mixer = mixer_of(weights, PartialReduce(timing="blocking"), broken)
@@ -183,20 +183,20 @@ def test_overlapped_corrections_come_later_and_preserve_the_mean() -> None:
     step(mixers[0], models[0])
     only_own = models[0].read()
     step(mixers[1], models[1])
-    for mixer in mixers:  # whatever is trained meanwhile stays
+    for mixer in mixers:  # updates made during the exchange are kept
         mixer.request(0.1)
         mixer.updated()
     models[0].add(torch.ones(7))
     assert torch.equal(models[0].x, only_own + 1)
-    together(*(mixer.drain for mixer in mixers))
+    run_concurrently(*(mixer.drain for mixer in mixers))
     torch.testing.assert_close(mean(models), before + 0.5)
     torch.testing.assert_close(models[0].x - 1, models[1].x)
     for mixer in mixers:
         mixer.close()
 
 
-class Way:
-    """A momentum policy that only writes down from where to where a replica has gone."""
+class RecordingMomentum:
+    """A momentum policy that only records the weights before the update and after mixing."""
 
     def __init__(self, weights: Weights) -> None:
         self._weights, self.ways = weights, list[list[Tensor]]()
@@ -208,10 +208,10 @@ class Way:
         self.ways[-1].append(self._weights.read())
 
 
-def test_momentum_hears_of_corrections_that_come_beside_the_next_update() -> None:
-    """So quasi-global momentum also leads replicas that gossip meanwhile, as CHOCO-SGD's do."""
+def test_momentum_policy_sees_overlapped_corrections() -> None:
+    """Quasi-global momentum needs this to work with overlapped gossip such as CHOCO-SGD."""
     room, models = Room(2), replicas(2)
-    apart, ways = models[1].read() - models[0].read(), [Way(weights) for weights in models]
+    apart, ways = models[1].read() - models[0].read(), [RecordingMomentum(weights) for weights in models]
     mixers = [
         Mixer(
             *(weights, PartialReduce(timing="alongside"), comm_context(room, n)),
@@ -222,8 +222,8 @@ def test_momentum_hears_of_corrections_that_come_beside_the_next_update() -> Non
         for n, weights in enumerate(models)
     ]
     for _ in range(2):
-        together(*(lambda m=m, w=w: step(m, w, 1.0) for m, w in zip(mixers, models, strict=True)))  # type: ignore[misc]
-    together(*(mixer.drain for mixer in mixers))
+        run_concurrently(*(lambda m=m, w=w: step(m, w, 1.0) for m, w in zip(mixers, models, strict=True)))  # type: ignore[misc]
+    run_concurrently(*(mixer.drain for mixer in mixers))
     before, after, *_ = ways[0].ways[1]
     torch.testing.assert_close(after - before, 1 + apart / 2)
     for mixer in mixers:
@@ -241,26 +241,24 @@ def test_asynchronous_swaps_preserve_the_mean_and_bring_replicas_together() -> N
 
     def train(n: int) -> None:
         until = monotonic() + WAIT_S / 2
-        while (
-            record_group() < 12 and monotonic() < until
-        ):  # a fast machine has done many steps before a swap comes about
+        while record_group() < 12 and monotonic() < until:  # a fast machine runs many steps before a swap happens
             step(mixers[n], models[n])
 
-    together(*(lambda n=n: train(n) for n in range(3)))  # type: ignore[misc]
+    run_concurrently(*(lambda n=n: train(n) for n in range(3)))  # type: ignore[misc]
     for mixer in mixers:
         mixer.drain()
-    for mixer in mixers:  # a passive one may have been asked after its own drain: it declined
+    for mixer in mixers:  # a passive replica declines requests that arrive after its drain
         mixer.close()
     torch.testing.assert_close(mean(models), before, atol=1e-5, rtol=1e-5)
     assert max(float((w.x - before).norm()) for w in models) < apart
     assert record_group() >= 12
 
 
-def test_whoever_reads_the_statistics_is_not_disturbed_by_those_who_count() -> None:
+def test_statistics_snapshot_is_unaffected_by_later_updates() -> None:
     stats = MixStats()
     stats.record_group(2)
     known = stats.now()
-    for size in known.sizes:  # a journal adds up while a partner's swap is answered on another thread
+    for size in known.sizes:  # the logger iterates while another thread serves a swap
         stats.record_group(size + 1)
         stats.record_staleness(size)
     assert known.sizes == {2: 1} and not known.staleness
@@ -282,13 +280,13 @@ def small_job() -> Job:
 
 
 def plain_stage(job: Job) -> Stage:
-    """Plain SGD: without momentum of its own."""
+    """Build a stage with SGD without momentum."""
     make = partial(torch.optim.SGD, lr=1.0)
     return make_stage(job.model, job.counts, 0, make, seed=job.seed, criterion=job.criterion)
 
 
 def train(job: Job, stage: Stage, mixer: Any, samples: Callable[[int], int]) -> None:
-    """All updates of one replica, which reads the micro-batches that `samples` names."""
+    """Run all updates of one replica; `samples` maps its micro-batch numbers to those of the job."""
     hooks = Hooks(
         inputs=lambda m: job.batch(samples(m))[0],
         targets=lambda m: (job.batch(samples(m))[1], job.criterion.count(job.batch(samples(m))[1])),
@@ -301,27 +299,27 @@ def train(job: Job, stage: Stage, mixer: Any, samples: Callable[[int], int]) -> 
     mixer.close()
 
 
-class Listening(PartialReduce):
-    """Remembers at which rate it was told to mix after which step."""
+class RecordingPartialReduce(PartialReduce):
+    """Partial reduce that records the step and learning rate of every `mix` call."""
 
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> Any:
-        heard.append((step, learning_rate))
+        mix_calls.append((step, learning_rate))
         return super().mix(x, step, group, learning_rate=learning_rate)
 
 
-heard: list[tuple[int, float]] = []
+mix_calls: list[tuple[int, float]] = []
 
 
 @pytest.mark.parametrize("timing", ["blocking", "background"])
-def test_a_dialogue_hears_the_rate_of_the_update_it_mixes(timing: Timing) -> None:
-    heard.clear()
+def test_mix_gets_the_learning_rate_of_its_update(timing: Timing) -> None:
+    mix_calls.clear()
     job = small_job()
     stage = plain_stage(job)
-    sync = Listening(timing=timing)
+    sync = RecordingPartialReduce(timing=timing)
     train(job, stage, mixer_of(StageVector(stage), sync, comm_context(Room(1), 0)), lambda m: m)
-    assert heard and heard[0] == (1, RATE(0)), "the first update has a rate too"
-    assert all(rate == RATE(step - 1) for step, rate in heard)
-    assert timing == "background" or len(heard) == UPDATES
+    assert mix_calls and mix_calls[0] == (1, RATE(0)), "the first update has a rate too"
+    assert all(rate == RATE(step - 1) for step, rate in mix_calls)
+    assert timing == "background" or len(mix_calls) == UPDATES
 
 
 def test_slowmo_after_every_step_equals_its_recurrence() -> None:
@@ -334,7 +332,7 @@ def test_slowmo_after_every_step_equals_its_recurrence() -> None:
         sync = LocalSgd(LocalSteps(local_steps=1), OuterOptimiser(SlowMo(alpha=alpha, beta=beta)))
         sync.begin(vector.read())
         mixers.append(mixer_of(vector, sync, comm_context(room, number)))
-    together(*(lambda n=n: train(job, stages[n], mixers[n], lambda m: 2 * m + n) for n in range(2)))  # type: ignore[misc]
+    run_concurrently(*(lambda n=n: train(job, stages[n], mixers[n], lambda m: 2 * m + n) for n in range(2)))  # type: ignore[misc]
 
     unsplit = Unsplit(job)
     weights = [p for module in unsplit.modules for p in module.parameters()]

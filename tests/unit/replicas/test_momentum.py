@@ -1,4 +1,4 @@
-"""What becomes of the optimiser's momentum when replicas take a mean."""
+"""Quasi-global momentum: how the optimiser's momentum is updated after replicas mix."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def stage_with_momentum() -> Stage:
     return make_stage(MODEL, (4,), 0, optimizer, seed=0, criterion=None, options=StageOptions())
 
 
-def test_quasi_global_momentum_is_the_papers_recurrence() -> None:
+def test_quasi_global_momentum_matches_the_papers_recurrence() -> None:
     """m <- b m^ + g ;  x <- W (x - lr m) ;  m^ <- b m^ + (1 - b) (x_before - x) / lr, for three replicas."""
     stages = [stage_with_momentum() for _ in range(3)]
     vectors, policies = [StageVector(s) for s in stages], [QuasiGlobalMomentum(s, momentum=B) for s in stages]
@@ -48,7 +48,7 @@ def test_quasi_global_momentum_is_the_papers_recurrence() -> None:
         torch.testing.assert_close(mixed, x, rtol=1e-4, atol=1e-5)
 
 
-def test_a_rate_of_zero_leaves_the_momentum() -> None:
+def test_zero_learning_rate_keeps_the_momentum() -> None:
     stage = stage_with_momentum()
     policy = QuasiGlobalMomentum(stage, momentum=B)
     policy.before()

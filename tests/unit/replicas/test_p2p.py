@@ -1,3 +1,5 @@
+"""The peer-to-peer TCP transport between replicas: averages, requests, state transfer and lost peers."""
+
 from __future__ import annotations
 
 import contextlib
@@ -32,8 +34,8 @@ from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.sync.comm_ops import SWAP, Payload
 
 KEY = b"0123456789abcdef"
-SOON_S = 5.0  # as good as at once on such a machine; on an idle one it is under 0.1 s
-PATIENCE_S = 30.0  # of tests for what should take milliseconds, on a machine that is busy with other things
+SOON_S = 5.0  # "immediately" on a loaded machine; an idle one takes under 0.1 s
+PATIENCE_S = 30.0  # timeout for operations that take milliseconds, with room for a loaded machine
 Results = dict[int, Any]
 
 
@@ -41,18 +43,18 @@ Results = dict[int, Any]
 def communicators(
     count: int, *, timeout_s: float = PATIENCE_S, address: str = "127.0.0.1", **options: Any
 ) -> Iterator[list[TcpCommunicator]]:
-    """Replicas that know each other."""
+    """Yield `count` communicators that know each other's addresses."""
     with contextlib.ExitStack() as stack:
         made = [
             TcpCommunicator(pipeline, KEY, timeout_s=timeout_s, address=address, **options) for pipeline in range(count)
         ]
         for p2p in made:
             stack.callback(p2p.close)
-        introduce(made)
+        share_addresses(made)
         yield made
 
 
-def introduce(
+def share_addresses(
     made: Sequence[TcpCommunicator], generations: Mapping[int, int] | None = None, without: Sequence[int] = ()
 ) -> None:
     peers = {p2p.pipeline: p2p.address for p2p in made if p2p.pipeline not in without}
@@ -61,8 +63,8 @@ def introduce(
         p2p.set_peers(peers, known, known.get(p2p.pipeline, 0))
 
 
-def at_once(work: Mapping[int, Callable[[], Any]]) -> Results:
-    """The results, or exceptions, of calls that run at the same time."""
+def run_concurrently(work: Mapping[int, Callable[[], Any]]) -> Results:
+    """Run the calls concurrently and return their results or exceptions."""
     results: Results = {}
 
     def run(name: int, call: Callable[[], Any]) -> None:
@@ -85,7 +87,7 @@ def at_once(work: Mapping[int, Callable[[], Any]]) -> Results:
 
 def averages(made: Sequence[TcpCommunicator], xs: Mapping[int, Tensor], round: int, **options: Any) -> Results:
     members = sorted(xs)
-    return at_once(
+    return run_concurrently(
         {p: lambda p=p: made[p].average(xs[p], members, round, **options) for p in members}  # type: ignore[misc]
     )
 
@@ -113,24 +115,24 @@ def test_all_members_get_the_same_mean_bit_for_bit(dtype: torch.dtype, size: int
             torch.testing.assert_close(means[members[0]].double(), exact, rtol=2 * eps, atol=2 * eps)
 
 
-def test_small_floats_are_added_up_in_float32() -> None:
+def test_half_precision_is_summed_in_float32() -> None:
     parts = [torch.tensor([value], dtype=torch.float16) for value in (2048.0, 1.0, 1.0, 2.0)]
     assert mean_of(parts, torch.empty_like(parts[0])) == 513
 
 
-def test_a_member_alone_gets_a_copy() -> None:
+def test_group_of_one_returns_a_copy() -> None:
     with communicators(1) as (p2p,):
         x = torch.ones(3)
         mean = p2p.average(x, (0,), 0)
         assert torch.equal(mean, x) and mean.data_ptr() != x.data_ptr()
 
 
-def test_what_is_not_flat_is_refused() -> None:
+def test_non_flat_tensor_is_rejected() -> None:
     with communicators(2) as made, pytest.raises(ValueError, match=r"shape \(2, 2\) cannot be averaged: flatten it"):
         made[0].average(torch.ones(2, 2), (0, 1), 0)
 
 
-def test_many_rounds_of_random_groups_never_mix_anything_up() -> None:
+def test_rounds_of_random_groups_do_not_interfere() -> None:
     with communicators(5) as made:
         rounds = []
         for step in range(40):
@@ -145,7 +147,7 @@ def test_many_rounds_of_random_groups_never_mix_anything_up() -> None:
                 if pipeline in members
             ]
 
-        got = at_once({p: lambda p=p: live(p) for p in range(5)})  # type: ignore[misc]
+        got = run_concurrently({p: lambda p=p: live(p) for p in range(5)})  # type: ignore[misc]
         for p in range(5):
             means = [sum(10.0**q for q in members) / len(members) for members in rounds if p in members]
             assert got[p] == pytest.approx(means)
@@ -158,25 +160,25 @@ def test_several_tensors_are_averaged_in_one_round() -> None:
             weights = made[p].average(torch.full((50_000,), float(p)), (0, 1, 2), 0)
             return weights, made[p].average(torch.full((7,), 10.0 * p), (0, 1, 2), 0, part=1)
 
-        for weights, momentum in at_once({p: lambda p=p: both(p) for p in range(3)}).values():  # type: ignore[misc]
+        for weights, momentum in run_concurrently({p: lambda p=p: both(p) for p in range(3)}).values():  # type: ignore[misc]
             assert weights.unique() == 1 and momentum.unique() == 10
 
 
-def test_everyone_gets_the_root_s_weights() -> None:
+def test_broadcast_gives_all_members_the_roots_weights() -> None:
     with communicators(3) as made:
         xs = random_models(range(3), 5000)
-        got = at_once(
+        got = run_concurrently(
             {p: lambda p=p: made[p].broadcast_from(xs[p], (0, 1, 2), 0, 1) for p in range(3)}  # type: ignore[misc]
         )
         assert all(torch.equal(x, xs[1]) for x in got.values())
 
 
-def test_a_model_of_another_size_is_an_error_with_both_sizes() -> None:
+def test_size_mismatch_error_names_both_sizes() -> None:
     with (
         communicators(2) as made,
         pytest.raises(ValueError, match=r"pipeline [01] sent in round 0 .* bytes, expected .*: the replicas' models"),
     ):
-        at_once(
+        run_concurrently(
             {
                 0: lambda: made[0].average(torch.ones(2), (0, 1), 0),
                 1: lambda: made[1].average(torch.ones(3), (0, 1), 0),
@@ -184,7 +186,7 @@ def test_a_model_of_another_size_is_an_error_with_both_sizes() -> None:
         )
 
 
-def test_an_error_in_a_reader_thread_is_raised_where_its_replica_waits_and_cuts_its_peers_off() -> None:
+def test_reader_thread_error_is_raised_in_the_waiting_call_and_disconnects_peers() -> None:
     def out_of_memory(sock: socket.socket, header: Header) -> None:
         raise MemoryError(f"{header.nbytes} bytes")
 
@@ -192,12 +194,13 @@ def test_an_error_in_a_reader_thread_is_raised_where_its_replica_waits_and_cuts_
         made[1]._take = out_of_memory  # type: ignore[method-assign]
         began = monotonic()
         with pytest.raises(RuntimeError, match=r"pipeline 1 could not read what others sent: MemoryError"):
-            made_of_three = {p: torch.ones(100_000) for p in range(3)}  # in chunks: 0 and 2 wait for what 1 adds up
+            # chunked: 0 and 2 wait for the chunk that 1 reduces
+            made_of_three = {p: torch.ones(100_000) for p in range(3)}
             averages(made, made_of_three, 0)
         assert monotonic() - began < PATIENCE_S
 
 
-def test_an_answer_that_cannot_be_taken_leaves_no_rest_to_be_read_as_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_receive_does_not_corrupt_the_next_reply(monkeypatch: pytest.MonkeyPatch) -> None:
     def out_of_memory(nbytes: int) -> Tensor:
         raise MemoryError(f"{nbytes} bytes")
 
@@ -213,26 +216,26 @@ def test_an_answer_that_cannot_be_taken_leaves_no_rest_to_be_read_as_the_next(mo
 @pytest.mark.parametrize(
     "header", [Header(99, 0, 0), Header(FrameKind.PART, 0, 0, nbytes=1 << 63), Header(FrameKind.REPLY, 0, 0)]
 )
-def test_a_frame_that_makes_no_sense_ends_its_connection_and_nothing_else(header: Header) -> None:
+def test_invalid_frame_closes_only_its_connection(header: Header) -> None:
     with communicators(2) as made:
         host, _, port = made[1].address.rpartition(":")
         sock = frames.connect_to(f"{host}:{port}", frames.p2p_key(KEY), timeout_s=PATIENCE_S, keep=lambda sock: None)
         sock.sendall(frames._HEADER.pack(*header))
         assert sock.recv(1) == b""
         sock.close()
-        introduce(made, {0: 1})  # whoever spoke so is suspected, and comes back
+        share_addresses(made, {0: 1})  # the sender is suspected, and rejoins with a new generation
         assert averages(made, random_models((0, 1), 3), 5)
 
 
 @pytest.mark.parametrize(
     "data", [b"", b"\0" * 8, b"\x08" + b"\0" * 7 + b"not JSON", (9).to_bytes(8, "little") + b"{" * 100]
 )
-def test_a_state_that_is_none_is_one_value_error(data: bytes) -> None:
+def test_malformed_state_raises_value_error(data: bytes) -> None:
     with pytest.raises(ValueError, match="bytes are not the state of a replica"):
         frames.unpack_state(data)
 
 
-def test_bytes_are_counted_those_of_tensors_apart() -> None:
+def test_payload_and_frame_bytes_are_counted_separately() -> None:
     with communicators(2) as made:
         averages(made, random_models((0, 1), 1000), 0)
         assert all(p2p.sent.payload == 4000 and 4000 < p2p.sent.frames < 4100 for p2p in made)
@@ -251,22 +254,22 @@ def test_ipv6() -> None:
         assert averages(made, {0: torch.zeros(1), 1: torch.ones(1)}, 0)[0] == 0.5
 
 
-# who is lost, late or a stranger
+# lost, slow and unauthenticated peers
 
 
 def test_a_lost_member_breaks_the_average_that_waits_for_it() -> None:
     with communicators(2) as made:
-        got = at_once({0: lambda: made[0].average(torch.ones(4), (0, 1), 0), 9: lambda: made[0].lost(1, 1)})
+        got = run_concurrently({0: lambda: made[0].average(torch.ones(4), (0, 1), 0), 9: lambda: made[0].lost(1, 1)})
         assert isinstance(got[0], GroupBroken) and got[0].pipeline == 1
 
 
-def test_whoever_gives_up_tells_the_others() -> None:
+def test_abort_reaches_the_other_members() -> None:
     with communicators(4) as made:
         calls: dict[int, Callable[[], Any]] = {
             p: lambda p=p: made[p].average(torch.ones(50_000), (0, 1, 2, 3), 0)  # type: ignore[misc]
             for p in (0, 1, 2)
         }
-        got = at_once({**calls, 9: lambda: made[0].lost(3, 1)})
+        got = run_concurrently({**calls, 9: lambda: made[0].lost(3, 1)})
         assert all(isinstance(got[p], GroupBroken) and got[p].pipeline == 3 for p in (0, 1, 2))
 
 
@@ -274,31 +277,31 @@ def test_a_group_formed_before_a_member_was_lost_is_broken_even_if_it_is_back() 
     with communicators(2) as made:
         formed = {0: 0, 1: 0}
         made[0].lost(1, 1)
-        introduce(made, {1: 1})
+        share_addresses(made, {1: 1})
         with pytest.raises(GroupBroken):
             made[0].average(torch.ones(1), (0, 1), 5, generations=formed)
         with pytest.raises(GroupBroken):
             made[0].exchange({1: (torch.ones(1),)}, "x", 5, generations=formed)
 
 
-def test_the_own_pipeline_s_loss_ends_every_wait() -> None:
+def test_loss_of_the_local_pipeline_ends_every_wait() -> None:
     with communicators(2) as made:
-        got = at_once({0: lambda: made[0].average(torch.ones(4), (0, 1), 0), 9: lambda: made[0].lost(0, 1)})
+        got = run_concurrently({0: lambda: made[0].average(torch.ones(4), (0, 1), 0), 9: lambda: made[0].lost(0, 1)})
         assert isinstance(got[0], GroupBroken) and got[0].pipeline == 0
 
 
 @pytest.mark.parametrize("news_first", [True, False])
-def test_who_was_lost_takes_part_again_once_it_is_named_again(news_first: bool) -> None:
+def test_lost_peer_rejoins_after_a_membership_update(news_first: bool) -> None:
     with communicators(3) as made:
         averages(made, random_models((0, 1, 2), 4), 0)
         for p2p in made[:2]:
-            steps = [lambda m=p2p: m.lost(2, 1), lambda: introduce(made[:2], {2: 1})]
+            steps = [lambda m=p2p: m.lost(2, 1), lambda: share_addresses(made[:2], {2: 1})]
             for step in steps if news_first else reversed(steps):
                 step()
             with pytest.raises(GroupBroken):
                 p2p.average(torch.ones(1), (p2p.pipeline, 2), 1)
         made[2].lost(2, 1)
-        introduce(made, {2: 1})
+        share_addresses(made, {2: 1})
         xs = random_models((0, 1, 2), 4)
         means = averages(made, xs, 2)
         assert all(torch.equal(means[p], mean_of(list(xs.values()), torch.empty_like(xs[0]))) for p in range(3))
@@ -311,11 +314,11 @@ def test_a_restarted_pipeline_takes_part_at_its_new_address() -> None:
         made[0].lost(1, 1)
         made[1] = TcpCommunicator(1, KEY, timeout_s=PATIENCE_S)
         with contextlib.closing(made[1]):
-            introduce(made, {1: 1})
+            share_addresses(made, {1: 1})
             assert averages(made, {0: torch.zeros(1), 1: torch.ones(1)}, 1)[0] == 0.5
 
 
-def test_the_deadline_names_who_was_waited_for() -> None:
+def test_timeout_names_the_missing_peers() -> None:
     with (
         communicators(3, timeout_s=0.2) as made,
         pytest.raises(PeerLost, match=r"pipeline 0 waited 0\.2 s for the weights of pipeline 1, pipeline 2 in round 7"),
@@ -323,7 +326,7 @@ def test_the_deadline_names_who_was_waited_for() -> None:
         made[0].average(torch.ones(1), (0, 1, 2), 7)
 
 
-def test_who_has_left_in_good_order_breaks_groups_but_is_not_reported() -> None:
+def test_clean_shutdown_breaks_groups_without_a_failure_report() -> None:
     with communicators(2) as made:
         broken: list[int] = []
         made[0].on_broken = broken.append
@@ -336,7 +339,7 @@ def test_who_has_left_in_good_order_breaks_groups_but_is_not_reported() -> None:
 
 @contextlib.contextmanager
 def frozen_peer() -> Iterator[str]:
-    """Somebody with the key who reads nothing after the handshake; its address."""
+    """Yield the address of a peer that authenticates and then reads nothing."""
     with socket.create_server(("127.0.0.1", 0)) as server, contextlib.ExitStack() as stack:
 
         def welcome() -> None:
@@ -348,10 +351,10 @@ def frozen_peer() -> Iterator[str]:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
-def test_a_frozen_receiver_blocks_nobody_for_longer_than_it_lives() -> None:
+def test_send_to_a_frozen_peer_ends_when_it_is_declared_lost() -> None:
     with communicators(1) as (p2p,), frozen_peer() as address:
         p2p.set_peers({0: p2p.address, 1: address}, {}, 0)
-        got = at_once(
+        got = run_concurrently(
             {
                 0: lambda: p2p.average(torch.ones(20_000_000), (0, 1), 0),
                 9: lambda: wait_until_sending(p2p) or p2p.lost(1, 1),
@@ -361,12 +364,12 @@ def test_a_frozen_receiver_blocks_nobody_for_longer_than_it_lives() -> None:
 
 
 def test_a_loss_at_any_moment_of_connecting_and_sending_ends_the_average() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:  # the system connects; nobody ever answers
+    with socket.create_server(("127.0.0.1", 0)) as silent:  # the kernel accepts; nothing ever replies
         for moment in range(40):
             with communicators(1) as (p2p,):
                 p2p.set_peers({0: p2p.address, 1: f"127.0.0.1:{silent.getsockname()[1]}"}, {}, 0)
                 pause = threading.Event()
-                got = at_once(
+                got = run_concurrently(
                     {
                         0: lambda m=p2p: m.average(torch.ones(10), (0, 1), 0),  # type: ignore[misc]
                         9: lambda m=p2p, p=pause, n=moment: p.wait(n * 2e-5) or m.lost(1, 1),  # type: ignore[misc]
@@ -393,7 +396,7 @@ def test_a_frozen_receiver_does_not_delay_the_payloads_of_other_peers() -> None:
                 made[0].lost(1, 1)
 
         payloads = dict.fromkeys((1, 2), (torch.ones(5_000_000),))
-        got = at_once({0: lambda: made[0].exchange(payloads, "large", 0), 2: receive_then_declare_lost})
+        got = run_concurrently({0: lambda: made[0].exchange(payloads, "large", 0), 2: receive_then_declare_lost})
         assert isinstance(got[0], GroupBroken) and torch.equal(got[2][0], payloads[2][0])
 
 
@@ -414,14 +417,14 @@ def test_socket_buffers_are_fixed_on_loopback_and_autotuned_elsewhere(ip: str, f
     assert [(socket.SOL_SOCKET, name) in options for name in (socket.SO_SNDBUF, socket.SO_RCVBUF)] == [fixed] * 2
 
 
-def test_sends_have_the_deadline() -> None:
+def test_blocked_send_times_out() -> None:
     with communicators(1, timeout_s=0.2) as (p2p,), frozen_peer() as address:
         p2p.set_peers({0: p2p.address, 1: address}, {}, 0)
         with pytest.raises(PeerLost, match=r"waited 0\.2 s for pipeline 1 to take its part of round 3"):
             p2p.average(torch.ones(20_000_000), (0, 1), 3)
 
 
-def test_strangers_get_nothing_and_disturb_nobody() -> None:
+def test_unauthenticated_clients_are_rejected_without_disrupting_peers() -> None:
     with communicators(2) as made:
         for p2p in made:
             with pytest.raises(PermissionError):
@@ -431,7 +434,7 @@ def test_strangers_get_nothing_and_disturb_nobody() -> None:
         assert averages(made, {0: torch.zeros(1), 1: torch.ones(1)}, 0)[0] == 0.5
 
 
-def test_the_job_s_key_is_not_the_mesh_s() -> None:
+def test_job_key_is_not_accepted_as_the_p2p_key() -> None:
     with communicators(1) as (p2p,), pytest.raises(PermissionError):
         frames.connect_to(p2p.address, KEY, timeout_s=PATIENCE_S, keep=lambda sock: None)
 
@@ -439,14 +442,14 @@ def test_the_job_s_key_is_not_the_mesh_s() -> None:
 # the mailbox
 
 
-def box(generations: Mapping[int, int]) -> Mailbox:
+def make_mailbox(generations: Mapping[int, int]) -> Mailbox:
     mailbox = Mailbox(0)
     mailbox.update({0, *generations}, generations, 0)
     return mailbox
 
 
-def came(mailbox: Mailbox, key: PartKey) -> bool:
-    """Whether a part is there; it is taken out."""
+def has_arrived(mailbox: Mailbox, key: PartKey) -> bool:
+    """Return whether a part has arrived, and remove it."""
     try:
         mailbox.collect(
             [key], {0: 0, key.sender: mailbox.generation_of(key.sender)}, deadline=0.0, probe=lambda p: False
@@ -457,14 +460,14 @@ def came(mailbox: Mailbox, key: PartKey) -> bool:
 
 
 def test_parts_of_older_generations_are_dropped_and_of_newer_ones_kept() -> None:
-    mailbox = box({1: 2})
+    mailbox = make_mailbox({1: 2})
     for generation, expected in ((1, False), (2, True), (3, True)):
         mailbox.put(PartKey(1, 0, 0), torch.ones(1), generation)
-        assert came(mailbox, PartKey(1, 0, 0)) == expected
+        assert has_arrived(mailbox, PartKey(1, 0, 0)) == expected
 
 
-def test_rounds_that_were_given_up_are_forgotten() -> None:
-    mailbox = box({1: 0})
+def test_aborted_rounds_are_freed() -> None:
+    mailbox = make_mailbox({1: 0})
     for round in range(100):
         with mailbox.round(round):
             mailbox.put(PartKey(1, round, 0), torch.ones(1), 0)
@@ -474,23 +477,23 @@ def test_rounds_that_were_given_up_are_forgotten() -> None:
     assert len(mailbox._parts) == len(mailbox._gave_up) == len(mailbox._posted) == 1
 
 
-def test_an_older_round_under_way_is_not_forgotten() -> None:
-    mailbox = box({1: 0})
+def test_older_round_in_progress_is_kept() -> None:
+    mailbox = make_mailbox({1: 0})
     with mailbox.round(3):
         mailbox.put(PartKey(1, 3, 0), torch.ones(1), 0)
         with mailbox.round(4):
-            assert came(mailbox, PartKey(1, 3, 0))
+            assert has_arrived(mailbox, PartKey(1, 3, 0))
 
 
-def test_what_came_from_somebody_now_gone_still_counts() -> None:
-    mailbox = box({1: 0})
+def test_part_from_a_disconnected_peer_is_still_delivered() -> None:
+    mailbox = make_mailbox({1: 0})
     mailbox.put(PartKey(1, 0, 0), torch.ones(1), 0)
     mailbox.cut(1, 0, 0)
-    assert came(mailbox, PartKey(1, 0, 0))
+    assert has_arrived(mailbox, PartKey(1, 0, 0))
 
 
-def test_a_cut_of_an_older_connection_does_not_count() -> None:
-    mailbox = box({1: 1})
+def test_disconnect_of_an_older_connection_is_ignored() -> None:
+    mailbox = make_mailbox({1: 1})
     assert not mailbox.cut(1, 0, 0) and not mailbox.is_gone(1)
     assert mailbox.cut(1, 1, 0) and mailbox.is_gone(1)
     mailbox.update({0, 1}, {1: 1}, 1)
@@ -500,11 +503,11 @@ def test_a_cut_of_an_older_connection_does_not_count() -> None:
     assert not mailbox.cut(1, 1, 1), "it was declared lost already"
 
 
-# pairs and state
+# requests and state transfer
 
 
 def swap(p2p: TcpCommunicator, peer: int, x: Tensor) -> Tensor | None:
-    """As `pipeline.sync.comm_ops.swap` does it."""
+    """Swap a tensor with a peer as `pipeline.sync.comm_ops.swap` does."""
     theirs = p2p.exchange({peer: (x,)}, SWAP)[peer]
     return None if theirs is None else theirs[0]
 
@@ -526,7 +529,7 @@ def test_swaps_of_many_threads_in_both_directions() -> None:
             return all(swap(made[me], peer, torch.full((300_000,), float(n))).unique() == 2 * n for n in range(5))  # type: ignore[union-attr]
 
         pairs = [(me, peer) for me in range(3) for peer in range(3) if me != peer]
-        got = at_once({at: lambda pair=pair: swaps(*pair) for at, pair in enumerate(pairs)})  # type: ignore[misc]
+        got = run_concurrently({at: lambda pair=pair: swaps(*pair) for at, pair in enumerate(pairs)})  # type: ignore[misc]
         assert all(got.values())
 
 
@@ -537,8 +540,8 @@ def test_a_swap_may_be_declined() -> None:
         assert swap(made[0], 1, torch.ones(1)) is None
 
 
-def test_questions_go_on_coming_in_while_answers_wait_to_leave() -> None:
-    """The asker reads nothing before the second question has arrived; its answers are more than all buffers take."""
+def test_server_keeps_reading_requests_while_its_replies_are_blocked() -> None:
+    """The client reads nothing until the second request has arrived, and the replies exceed all socket buffers."""
     with communicators(2) as made:
         arrived = threading.Semaphore(0)
 
@@ -560,7 +563,7 @@ def test_questions_go_on_coming_in_while_answers_wait_to_leave() -> None:
         assert read == [True] and [len(each[0]) for each in answers if each] == [10_000_000] * 3
 
 
-def test_answers_of_several_peers_come_in_the_order_of_the_questions() -> None:
+def test_replies_of_several_peers_are_in_request_order() -> None:
     with communicators(3) as made:
         for p2p in made[1:]:
             p2p.serve("many", lambda peer, theirs, own=p2p.pipeline: (theirs[0] + 10 * own,))  # type: ignore[misc]
@@ -569,7 +572,7 @@ def test_answers_of_several_peers_come_in_the_order_of_the_questions() -> None:
         assert [int(each[0].unique()) for each in answers if each] == [10, 21, 12, 23, 14, 25]
 
 
-def test_the_other_side_s_mistake_in_a_swap_is_told() -> None:
+def test_error_in_the_peers_handler_is_reported_to_the_caller() -> None:
     with communicators(2) as made:
         made[1].serve(SWAP, lambda peer, theirs: (theirs[0] + torch.ones(5),))
         with pytest.raises(PeerLost, match=r"pipeline 1 refused: RuntimeError: The size of tensor"):
@@ -586,7 +589,7 @@ def test_a_lost_peer_breaks_the_swap_that_waits_for_it() -> None:
             return theirs
 
         made[1].serve(SWAP, never)
-        got = at_once(
+        got = run_concurrently(
             {0: lambda: swap(made[0], 1, torch.ones(1)), 9: lambda: asked.wait(PATIENCE_S) and made[0].lost(1, 1)}
         )
         over.set()
@@ -611,7 +614,7 @@ def test_a_joiner_gets_the_state_bit_for_bit() -> None:
         assert all(torch.equal(tensors[n], state[n]) and tensors[n].dtype == state[n].dtype for n in state)
 
 
-def test_a_state_on_its_way_exists_once_on_either_end() -> None:
+def test_state_is_packed_and_unpacked_without_copies() -> None:
     weights = torch.randn(1000)
     pieces = frames.pack_state({"bias": torch.ones(3), "weights": weights}, {"k": 1})
     body = next(piece for piece in pieces if len(piece) == weights.nbytes)
@@ -624,13 +627,13 @@ def test_a_state_on_its_way_exists_once_on_either_end() -> None:
     assert not tensors["weights"].any(), "what was received is the tensor itself"
 
 
-def test_a_joiner_needs_no_introduction() -> None:
-    with communicators(1) as (giver,), contextlib.closing(TcpCommunicator(1, KEY, timeout_s=PATIENCE_S)) as joiner:
-        giver.serve_state(lambda: ({}, {"k": 1}))
-        assert joiner.pull_state(0, giver.address) == ({}, {"k": 1})
+def test_state_can_be_pulled_before_a_membership_update() -> None:
+    with communicators(1) as (source,), contextlib.closing(TcpCommunicator(1, KEY, timeout_s=PATIENCE_S)) as joiner:
+        source.serve_state(lambda: ({}, {"k": 1}))
+        assert joiner.pull_state(0, source.address) == ({}, {"k": 1})
 
 
-def test_a_giver_without_state_says_so() -> None:
+def test_state_source_reports_why_it_has_no_state() -> None:
     with communicators(2) as made:
         with pytest.raises(PeerLost, match="pipeline 0 refused: it has nothing to give yet"):
             made[1].pull_state(0, made[0].address)
@@ -639,7 +642,7 @@ def test_a_giver_without_state_says_so() -> None:
             made[1].pull_state(0, made[0].address)
 
 
-def test_a_giver_that_is_gone_is_named() -> None:
+def test_closed_state_source_is_named_in_the_error() -> None:
     with communicators(2) as made:
         made[0].close()
         with pytest.raises(GroupBroken, match="pipeline 0"):
@@ -651,7 +654,7 @@ def test_a_giver_that_is_gone_is_named() -> None:
 
 @contextlib.contextmanager
 def averaging_process(made: Sequence[TcpCommunicator], size: int) -> Iterator[subprocess.Popen[str]]:
-    """Pipeline len(made) in a process, averaging with all of `made` without end."""
+    """Run pipeline `len(made)` in a subprocess that averages with all of `made` in an endless loop."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     members = list(range(len(made) + 1))
     with subprocess.Popen(
@@ -672,10 +675,10 @@ def averaging_process(made: Sequence[TcpCommunicator], size: int) -> Iterator[su
 
 
 def average_until_broken(p2p: TcpCommunicator, members: Sequence[int], size: int) -> tuple[int, float]:
-    """Which pipeline broke the group, and when.
+    """Average until the group breaks; return the pipeline that broke it and the time.
 
-    Another survivor may have got through that round, and wait in the next for this one alone. So it comes to that one
-    too, as a replica does to every group that it is named in.
+    Another survivor may have finished the broken round and be waiting for this one in the next. So this one enters the
+    next round too, as a replica enters every group that it is a member of.
     """
     try:
         for round in count():
@@ -689,7 +692,7 @@ def average_until_broken(p2p: TcpCommunicator, members: Sequence[int], size: int
 
 @pytest.mark.integration
 @pytest.mark.parametrize("others", [1, 2])
-def test_survivors_hear_of_a_killed_member_at_once(others: int) -> None:
+def test_survivors_detect_a_killed_member_immediately(others: int) -> None:
     size = 500_000
     with communicators(others, timeout_s=60) as made, averaging_process(made, size) as process:
         reported: Queue[int] = Queue()
@@ -704,7 +707,7 @@ def test_survivors_hear_of_a_killed_member_at_once(others: int) -> None:
 
         members = range(others + 1)
         calls = {p: lambda p=p: average_until_broken(made[p], members, size) for p in range(others)}  # type: ignore[misc]
-        got = at_once({**calls, 9: kill})
+        got = run_concurrently({**calls, 9: kill})
         for p in range(others):
             who, when = got[p]
             assert who == others and when - got[9] < SOON_S
@@ -712,7 +715,7 @@ def test_survivors_hear_of_a_killed_member_at_once(others: int) -> None:
 
 
 @pytest.mark.integration
-def test_survivors_of_a_frozen_member_go_on_when_it_is_declared_lost() -> None:
+def test_survivors_continue_once_a_frozen_member_is_declared_lost() -> None:
     size = 500_000
     with communicators(2, timeout_s=60) as made, averaging_process(made, size) as process:
 
@@ -726,15 +729,15 @@ def test_survivors_of_a_frozen_member_go_on_when_it_is_declared_lost() -> None:
             return monotonic()
 
         calls = {p: lambda p=p: average_until_broken(made[p], (0, 1, 2), size) for p in (0, 1)}  # type: ignore[misc]
-        got = at_once({**calls, 9: freeze})
+        got = run_concurrently({**calls, 9: freeze})
         for p in (0, 1):
             who, when = got[p]
             assert who == 2 and when - got[9] < SOON_S
-        introduce(made)
+        share_addresses(made)
         assert averages(made, {0: torch.zeros(1), 1: torch.ones(1)}, 1 << 40)[0] == 0.5
 
 
-# --- questions on credit
+# --- credit-based flow control
 
 
 @pytest.mark.parametrize(
@@ -742,7 +745,7 @@ def test_survivors_of_a_frozen_member_go_on_when_it_is_declared_lost() -> None:
     [(0.0, 1 << 20, 3), (0.0, 1 << 10, 256), (0.04, 1 << 20, 48)],
     ids=["large ones", "small ones", "a long way"],
 )
-def test_as_many_questions_leave_as_keep_the_link_busy(round_trip_s: float, nbytes: int, most: int) -> None:
+def test_credit_allows_enough_requests_to_fill_the_link(round_trip_s: float, nbytes: int, most: int) -> None:
     credit, left = Credit(round_trip_s), 0
     while not credit.exhausted:
         left += credit.take(nbytes)
@@ -751,14 +754,14 @@ def test_as_many_questions_leave_as_keep_the_link_busy(round_trip_s: float, nbyt
     assert credit.take(nbytes) and credit.exhausted
 
 
-def test_who_waits_for_credit_goes_when_nobody_reads_answers_any_more() -> None:
+def test_closing_the_credit_releases_a_waiting_sender() -> None:
     credit = Credit(0.0)
     while not credit.exhausted:
         credit.take(1 << 20)
-    assert at_once({0: lambda: credit.take(1), 1: credit.close})[0] is False
+    assert run_concurrently({0: lambda: credit.take(1), 1: credit.close})[0] is False
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other kernels are not asked")
-def test_the_kernel_tells_how_long_a_way_is() -> None:
+def test_round_trip_time_is_read_from_the_kernel() -> None:
     with socket.create_server(("127.0.0.1", 0)) as there, socket.create_connection(there.getsockname()) as sock:
         assert 0 < frames.round_trip_s(sock) < PATIENCE_S

@@ -1,4 +1,4 @@
-"""Weights on servers: what each keeps, what is done to it, and that it is done once; without any process."""
+"""Parameter servers without processes: sharding, update rules and exactly-once updates."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ COUNT = 802
 
 
 def weights(seed: int = 0) -> Tensor:
-    """A vector with these parameters, and zeros between them."""
+    """Return a random flat vector with the layout of `PARTS` and zero padding."""
     x = torch.zeros(COUNT)
     generator = torch.Generator().manual_seed(seed)
     for part in PARTS:
@@ -42,9 +42,11 @@ def weights(seed: int = 0) -> Tensor:
 
 
 class Kept:
-    """Servers, and pipelines that talk to them one after another. `again`: every question arrives twice.
+    """In-memory servers that run the pipelines' communication generators one at a time.
 
-    ring: who has copies of what; a server that was lost is not asked any more.
+    Attributes:
+        again: Whether every request is delivered twice.
+        ring: Which servers hold a copy of which shard; lost servers get no requests.
     """
 
     def __init__(self, servers: int = 1, *, pipelines: int = 1, again: bool = False, copies: int = 1) -> None:
@@ -78,7 +80,7 @@ class Kept:
 
 
 @pytest.mark.parametrize("servers", [1, 2, 3, 4, 7])
-def test_every_number_has_one_place_and_every_server_its_share(servers: int) -> None:
+def test_slices_cover_every_element_once_and_are_balanced(servers: int) -> None:
     slices = cut(1_000_003, sharding.even(servers), 50_000)
     assert slices[0].start == 0 and slices[-1].stop == 1_000_003
     assert all(one.stop == next.start and one.stop % 16 == 0 for one, next in pairwise(slices))
@@ -86,25 +88,25 @@ def test_every_number_has_one_place_and_every_server_its_share(servers: int) -> 
     assert all(count == pytest.approx(1_000_003 / servers, rel=0.05) for count in kept)
 
 
-def test_whole_parameters_are_shared_out_evenly() -> None:
-    """Those of a ResNet-18, the largest of which is a fifth of all; LARS measures each in one place."""
+def test_whole_parameter_sharding_is_balanced() -> None:
+    """The sizes are ResNet-18's, whose largest is a fifth of the total. LARS needs each parameter on one server."""
     last = [512 * width * 9 for width in (256, 512, 512, 512)]
     sizes = [9408, *[36864] * 4, 73728, *[147456] * 3, 294912, *[589824] * 3, *last, 512000]
     starts = [0, *accumulate(sizes)]
-    served, count = ParameterServerClient(whole=True), starts.pop()
-    served.begin([Part(str(start), Size((size,)), start) for start, size in zip(starts, sizes, strict=True)])
+    client, count = ParameterServerClient(whole=True), starts.pop()
+    client.begin([Part(str(start), Size((size,)), start) for start, size in zip(starts, sizes, strict=True)])
     for shares in ((1 / 3,) * 3, (0.25, 0.25, 0.5)):
-        question = served.read(torch.empty(count))
+        question = client.read(torch.empty(count))
         next(question)
         question.send(ReplicaContext(0, 0, (0,), shares=shares))
         question.send(ReplicaContext(0, 0, (0,), shares=shares))
-        kept = [sum(each.stop - each.start for each in served.slices if each.server == n) for n in range(3)]
-        assert {each.start for each in served.slices} <= set(starts)
+        kept = [sum(each.stop - each.start for each in client.slices if each.server == n) for n in range(3)]
+        assert {each.start for each in client.slices} <= set(starts)
         assert kept == pytest.approx([share * count for share in shares], rel=0.05)
 
 
 def test_mixed_servers_take_byteps_shares_and_other_clusters_are_even() -> None:
-    """r = 2 k (n - 1) / (n (n + k) - 2 k) of the traffic is that of the k servers without workers."""
+    """The k servers without workers get r = 2 k (n - 1) / (n (n + k) - 2 k) of the traffic."""
     for n in range(2, 7):
         for k in range(n + 1):
             hosts = [f"w{i}" for i in range(n)]
@@ -115,7 +117,7 @@ def test_mixed_servers_take_byteps_shares_and_other_clusters_are_even() -> None:
     assert sharding.shares("local", servers=["a"], stage=["a", "b"], workers=["a", "b"]) is None
 
 
-def test_a_stage_that_lives_on_one_host_sends_nothing_to_servers_of_others() -> None:
+def test_local_sharding_keeps_a_stages_traffic_on_its_host() -> None:
     """HetPipe's ED-local: the first stage of all pipelines on a, the second on b, and a server on each."""
     hosts, servers = [["a", "a"], ["b", "b"]], ["a", "b"]
     for stage, own in enumerate(hosts):
@@ -148,7 +150,7 @@ def test_dist_sync_is_the_mean_in_the_order_of_pipelines(servers: int) -> None:
 
 
 class Paused:
-    """A dialogue that has come to where it joins the others."""
+    """A communication generator that is suspended at its `Join` request."""
 
     def __init__(self, kept: Kept, dialogue: CommGenerator[Tensor], pipeline: int) -> None:
         self._kept, self._dialogue, self._pipeline = kept, dialogue, pipeline
@@ -172,8 +174,8 @@ class Paused:
         return found
 
 
-def test_a_gradient_that_has_left_early_does_not_leave_again() -> None:
-    """Though all of it was final before the backward was over."""
+def test_gradient_sent_early_is_not_sent_again() -> None:
+    """This holds even if the whole gradient was sent before the backward ended."""
     kept, sync = Kept(2), sync_of("--kvstore", "dist_sync", "--slice-bytes", "256")
     for step, early in enumerate([(352, 0), (352,), ()], 1):
         for start in early:
@@ -184,7 +186,7 @@ def test_a_gradient_that_has_left_early_does_not_leave_again() -> None:
         assert {changes for store in kept.stores for *_, changes in store.ledger()} == {step}
 
 
-def test_who_has_offered_and_is_not_in_the_group_does_not_count() -> None:
+def test_gradient_of_a_pipeline_outside_the_group_is_not_averaged() -> None:
     kept = Kept(2, pipelines=3)
     syncs = [sync_of("--kvstore", "dist_sync") for _ in range(3)]
     talks = [Paused(kept, sync.combine(weights(n), 1, None), n) for n, sync in enumerate(syncs)]
@@ -195,18 +197,18 @@ def test_who_has_offered_and_is_not_in_the_group_does_not_count() -> None:
 
 
 def trained(kept: Kept, *options: str, steps: int = 5, sync: Synchroniser | None = None) -> Tensor:
-    """The weights after some updates with gradients that do not depend on them."""
+    """Return the weights after some updates with gradients that do not depend on them."""
     sync, x = sync or sync_of("--kvstore", "dist_async", *options), weights()
     for step in range(1, steps + 1):
         x = kept.talk(sync.mix(torch.cat([x, weights(step)]), step, None, learning_rate=0.1 / step))[:COUNT]
     return x
 
 
-def test_a_pipeline_that_is_lost_during_a_backward_keeps_its_weights_whole() -> None:
+def test_pipeline_lost_during_an_early_send_keeps_consistent_weights() -> None:
     kept, sync = Kept(2), sync_of("--kvstore", "dist_async", "--slice-bytes", "256")
     x = torch.cat([trained(kept, sync=sync, steps=1), weights(2)])
     early, answer = sync.send_early(weights(2), 352, 2), None
-    while not isinstance(early.send(answer), AskServers):  # and there it ends
+    while not isinstance(early.send(answer), AskServers):  # abandoned before the request is sent
         answer = ReplicaContext(0, 0, (0,), shares=(0.5, 0.5))
     assert kept.talk(sync.mix(x, 2, None)) is x
     assert not torch.equal(kept.talk(sync.mix(x, 3, None))[352:COUNT], x[352:COUNT])
@@ -225,8 +227,8 @@ RULES = {
 
 
 @pytest.mark.parametrize("name", RULES)
-def test_the_optimiser_on_servers_is_the_one_that_would_be_here(name: str) -> None:
-    """With one replica; four servers equal one, also where the rule measures whole parameters."""
+def test_server_side_optimiser_equals_the_local_one(name: str) -> None:
+    """With one replica, on one server and on four, including optimisers that need per-parameter norms."""
     options = RULES[name]
     settings = parse_resnet(["--kvstore", "dist_async", *options])
     x = weights()
@@ -253,7 +255,7 @@ def test_the_optimiser_on_servers_is_the_one_that_would_be_here(name: str) -> No
 
 
 @pytest.mark.parametrize("name", RULES)
-def test_a_job_goes_on_with_what_the_servers_optimiser_knew_on_another_number_of_servers(name: str) -> None:
+def test_server_optimiser_state_resumes_on_a_different_number_of_servers(name: str) -> None:
     options = ("--kvstore", "dist_async", *RULES[name])
     whole = trained(Kept(2), *RULES[name], steps=6)
     kept, first = Kept(2), sync_of(*options)
@@ -268,14 +270,17 @@ def test_a_job_goes_on_with_what_the_servers_optimiser_knew_on_another_number_of
     torch.testing.assert_close(x, whole, rtol=1e-6, atol=1e-7)
 
 
-def test_what_is_said_of_each_rules_memory_is_so() -> None:
+def test_declared_optimiser_state_keys_match_the_optimisers() -> None:
     leaf = torch.nn.Parameter(torch.ones(2))
     for name, keys in OPTIMIZER_KEYS.items():
         assert state_keys(make_optimizer(name, learning_rate=0.1)([leaf])) == set(keys)
 
 
-def old_gradient(rule: str) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Pipeline 0 updates twice while pipeline 1 computes: what 1 had, what there was, its gradient, and the result."""
+def push_stale_gradient(rule: str) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+    """Push a gradient of pipeline 1 that is two updates stale.
+
+    Returns the weights that it was computed at, the servers' weights before the push, the gradient, and the result.
+    """
     kept = Kept(2, pipelines=2)
     options = ("--kvstore", "dist_async", "--async-rule", rule, "--momentum", "0", "--weight-decay", "0")
     syncs = [sync_of(*options) for _ in range(2)]
@@ -289,55 +294,55 @@ def old_gradient(rule: str) -> tuple[Tensor, Tensor, Tensor, Tensor]:
     return had, there, weights(4), push(1, had, 4)
 
 
-def test_rules_against_old_gradients() -> None:
-    had, there, g, x = old_gradient("plain")
+def test_async_rules_compensate_for_stale_gradients() -> None:
+    had, there, g, x = push_stale_gradient("plain")
     torch.testing.assert_close(x, there - 0.5 * g)
-    had, there, g, x = old_gradient("staleness-lr")
+    had, there, g, x = push_stale_gradient("staleness-lr")
     torch.testing.assert_close(x, there - 0.5 / 2 * g)
-    had, there, g, x = old_gradient("dc-asgd")
+    had, there, g, x = push_stale_gradient("dc-asgd")
     torch.testing.assert_close(x, there - 0.5 * (g + 0.04 * g * g * (there - had)))
 
 
-def test_late_waves_count_less_if_that_is_asked_for() -> None:
+def test_staleness_lr_scales_down_stale_waves() -> None:
     kept = Kept(2, pipelines=2)
-    served = [ParameterServerClient(rules={"async": "staleness-lr"}) for _ in range(2)]
-    for pipeline, each in enumerate(served):
+    client = [ParameterServerClient(rules={"async": "staleness-lr"}) for _ in range(2)]
+    for pipeline, each in enumerate(client):
         each.begin(PARTS)
         kept.talk(each.start(weights()), pipeline)
     ones = torch.ones(COUNT)
     for _ in range(3):
-        x = kept.talk(served[0].add(ones, factor=1.0), 0)
+        x = kept.talk(client[0].add(ones, factor=1.0), 0)
     torch.testing.assert_close(x, weights() + 3)
-    torch.testing.assert_close(kept.talk(served[1].add(ones, factor=1.0), 1), weights() + 3 + 1 / 3)
+    torch.testing.assert_close(kept.talk(client[1].add(ones, factor=1.0), 1), weights() + 3 + 1 / 3)
 
 
-def test_its_own_pushes_do_not_make_a_pipeline_late() -> None:
-    """Nine of ten bring no weights with --wave reference."""
-    kept, served = Kept(2, again=True), ParameterServerClient(rules={"async": "staleness-lr"})
-    kept.talk(served.start(weights()))
+def test_own_pushes_do_not_count_as_staleness() -> None:
+    """With --wave reference, nine of ten pushes pull no weights."""
+    kept, client = Kept(2, again=True), ParameterServerClient(rules={"async": "staleness-lr"})
+    kept.talk(client.start(weights()))
     for _ in range(3):
-        kept.talk(served.add(torch.ones(COUNT), factor=1.0, reply=False))
-    torch.testing.assert_close(kept.talk(served.read(weights())), weights() + 3)
+        kept.talk(client.add(torch.ones(COUNT), factor=1.0, reply=False))
+    torch.testing.assert_close(kept.talk(client.read(weights())), weights() + 3)
 
 
-# --- once, and only by those who live
+# --- duplicate requests and lost pipelines
 
 
-def test_what_comes_twice_counts_once_and_a_lost_pipeline_does_not_count() -> None:
-    kept, served = Kept(2, pipelines=2, again=True), ParameterServerClient()
-    served.begin(PARTS)
-    x = kept.talk(served.start(weights()))
-    x = kept.talk(served.add(torch.ones(COUNT), factor=0.5))
+def test_duplicate_push_is_applied_once_and_a_lost_pipelines_push_is_ignored() -> None:
+    kept, client = Kept(2, pipelines=2, again=True), ParameterServerClient()
+    client.begin(PARTS)
+    x = kept.talk(client.start(weights()))
+    x = kept.talk(client.add(torch.ones(COUNT), factor=0.5))
     torch.testing.assert_close(x, weights() + 0.5)
     kept.lives[0] = 1
     other = ParameterServerClient()
-    kept.talk(other.read(x), 1)  # which tells the servers of the loss
+    kept.talk(other.read(x), 1)  # this request tells the servers of the loss
     kept.lives[0] = 0
     made = dict(kept.stores[0].shards[0, 0].made)
     questions: list[Any] = []
 
     def late() -> CommGenerator[None]:
-        yield from served.add(torch.ones(COUNT), factor=1.0)
+        yield from client.add(torch.ones(COUNT), factor=1.0)
 
     talk, answer = late(), None
     while not isinstance(request := talk.send(answer), AskServers):
@@ -346,17 +351,17 @@ def test_what_comes_twice_counts_once_and_a_lost_pipeline_does_not_count() -> No
     assert set(map(type, questions)) == {type(None)} and kept.stores[0].shards[0, 0].made == made
 
 
-def test_a_server_that_was_started_again_says_that_it_has_nothing() -> None:
-    served = ParameterServerClient()
+def test_restarted_server_reports_missing_weights() -> None:
+    client = ParameterServerClient()
     with pytest.raises(LookupError, match="the weights of stage 0 are not here"):
-        Kept().talk(served.read(weights()))
+        Kept().talk(client.read(weights()))
 
 
-# --- two bits
+# --- 2-bit compression
 
 
-def test_two_bit_pushes_are_mxnets_and_lose_nothing() -> None:
-    """T is compared with sums over the batch: our mean gradient times 4; what is left out comes later."""
+def test_two_bit_compression_matches_mxnet_and_keeps_the_residual() -> None:
+    """As in MXNet, the threshold applies to the gradient summed over the batch: 4 times the mean gradient."""
     kept = Kept(3)
     options = ("--kvstore", "dist_sync", "--gc-type", "2bit", "--gc-threshold", "0.5")
     sync, total, sent = sync_of(*options), torch.zeros(COUNT), torch.zeros(COUNT)
@@ -370,7 +375,7 @@ def test_two_bit_pushes_are_mxnets_and_lose_nothing() -> None:
     torch.testing.assert_close(sent + error / 4, total, rtol=0, atol=1e-5)
 
 
-# --- what goes together
+# --- option validation
 
 
 @pytest.mark.parametrize(
@@ -394,7 +399,9 @@ def test_two_bit_pushes_are_mxnets_and_lose_nothing() -> None:
         ("--sync hetpipe --pipeline gpipe", "--pipeline gpipe with hetpipe: it makes an update after every batch"),
     ],
 )
-def test_what_makes_no_sense_is_refused(options: str, complaint: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_incompatible_options_exit_with_a_one_line_error(
+    options: str, complaint: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit) as ended:
         parse_resnet(options.split())
     told = capsys.readouterr().err
@@ -413,6 +420,6 @@ def test_what_makes_no_sense_is_refused(options: str, complaint: str, capsys: py
         "dist_async_device": "dist_async",
     }.items(),
 )
-def test_kvstores_are_read_as_mxnet_reads_them(kvstore: str, sync: str) -> None:
+def test_kvstore_names_are_parsed_as_in_mxnet(kvstore: str, sync: str) -> None:
     assert Settings(kvstore=kvstore).synchroniser == sync
     assert parse_resnet(["--kv-store", kvstore]).synchroniser == sync

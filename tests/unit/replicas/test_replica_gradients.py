@@ -70,7 +70,7 @@ def test_a_mean_of_gradients_equals_a_plain_loop(tmp_path, options):
     [(36, {}), (35, {"sync": "dist_sync"}), (47, {"sync": "ef_sgd", "compressor": "none", "pipelines": 4})],
     ids=str,
 )
-def test_a_short_last_batch_counts_by_its_samples(tmp_path, size, options):
+def test_short_last_batch_is_weighted_by_its_samples(tmp_path, size, options):
     x, labels = samples(size, ignored=False)
     weights = trained(tmp_path, x, labels, criterion=Classification(ignore_index=None), **options)
     assert_same(weights, plain_loop(x, labels)[0])
@@ -94,13 +94,13 @@ def test_servers_skip_a_parameter_in_the_updates_that_do_not_use_it(tmp_path):
     assert_same(weights, plain_loop(x, labels)[0])
 
 
-def test_updates_without_any_label_are_no_divergence(tmp_path):
+def test_updates_without_labels_are_not_treated_as_divergence(tmp_path):
     x, labels = samples(80)
     labels[16:] = -100
     assert_same(trained(tmp_path, x, labels), plain_loop(x, labels)[0])
 
 
-def test_validation_averages_over_the_labels_that_count(tmp_path):
+def test_validation_excludes_ignored_labels(tmp_path):
     x, labels = samples()
     trained(tmp_path, x, labels, validate_every=2)
     (event,) = logged(tmp_path, "validation")
@@ -122,7 +122,7 @@ def test_validation_averages_over_the_labels_that_count(tmp_path):
     ],
     ids=str,
 )
-def test_a_parameter_that_is_never_used_stays_as_it_was(tmp_path, options):
+def test_unused_parameter_is_unchanged(tmp_path, options):
     weights = trained(tmp_path, *samples(48), **options)
     for name, initial in initial_model().state_dict().items():
         if ".3." in name:
@@ -157,7 +157,7 @@ def test_all_reduce_does_not_depend_on_the_launcher(tmp_path):
 
 @pytest.mark.parametrize("team", [1, 2])
 @pytest.mark.parametrize("begun", [DataPosition(), DataPosition(1, 10)])
-def test_tickets_in_rows_hold_what_each_pipeline_of_an_all_reduce_reads(team, begun):
+def test_interleaved_sampler_gives_each_pipeline_its_all_reduce_batches(team, begun):
     for pipeline in range(4):
         own = TrainSampler(size=43, batch_size=4, pipelines=4, pipeline=pipeline, microbatches=2, seed=3, begun=begun)
         rows, teams = interleaved_sampler(own, team=team), 4 // team
@@ -170,7 +170,7 @@ def test_tickets_in_rows_hold_what_each_pipeline_of_an_all_reduce_reads(team, be
                 assert rows.name(2 * batch_index + part) == own.name(2 * batch + part)
 
 
-def test_a_replica_that_counts_labels_does_not_wait_for_one_that_is_past_that():
+def test_label_count_group_does_not_wait_for_a_replica_that_is_past_it():
     scheduler = GroupScheduler(1, 3, Rules(policy="all"))
 
     def ask(pipeline, scope):

@@ -25,7 +25,7 @@ both_backends = pytest.mark.parametrize("gpu", [False, True], ids=["gloo", "simu
 
 
 class Replica:
-    """One of three processes. `before_swap` runs before each transfer, and may return a stand-in."""
+    """One of three processes. `before_swap` runs before each transfer and may return a fake work handle."""
 
     def __init__(self, folder, gpu, *, unusable="", timeout_s=60.0):
         self.rank, self.gpu, self.timeout_s = int(os.environ["RANK"]), gpu, timeout_s
@@ -65,7 +65,7 @@ class Replica:
         mean = self.carrier.average(x, members, round, generations=generations)
         assert mean.device == self.device and torch.equal(mean.cpu(), plain_mean(members))
 
-    def meet(self, name, members=ALL):
+    def barrier(self, name, members=ALL):
         self.store.set(f"{name}/{self.rank}", "")
         self.store.wait([f"{name}/{rank}" for rank in members])
 
@@ -102,12 +102,12 @@ def _rounds_of_every_group(folder, gpu):
                 assert torch.equal(mean.cpu(), plain_mean(members, count, dtype))
                 assert torch.equal(x.cpu(), weights(replica.rank, count, dtype))
     _exchange_payloads(replica)
-    replica.meet("end")
+    replica.barrier("end")
     return len(replica.backends), replica.aborts, replica.reports
 
 
 def payload(sender, receiver, device):
-    """Nothing from 2 to 0, one tensor from 0, and otherwise several, one of which is on the host."""
+    """Return no tensor from 2 to 0, one from 0, and otherwise several, one of which is on the host."""
     if (sender, receiver) == (2, 0):
         return ()
     tensors = (weights(sender + 10 * receiver, 7).to(device),)
@@ -137,17 +137,17 @@ def _lose_a_member(folder, gpu, how):
     if replica.rank == 2:
 
         def fail(rank):
-            replica.meet("launching")
+            replica.barrier("launching")
             if how == "killed":
                 os._exit(0)
-            replica.meet("thawed")
+            replica.barrier("thawed")
 
         replica.before_swap = fail
     else:
 
         def note(rank):
-            replica.meet("launching")
-            if how == "frozen" and replica.swaps == 6:  # the coordinator's word comes while its transfers are pending
+            replica.barrier("launching")
+            if how == "frozen" and replica.swaps == 6:  # declared lost while transfers are pending
                 replica.p2p.lost(2, 1)
 
         replica.before_swap = note
@@ -161,13 +161,13 @@ def _lose_a_member(folder, gpu, how):
         assert replica.swaps == swaps + 1 and len(replica.backends) == 3
     if how == "frozen":
         if replica.rank < 2:
-            replica.meet("thawed")
+            replica.barrier("thawed")
         later = {**GENERATIONS, 2: 1}
         replica.p2p.set_peers(replica.peers, later, later[replica.rank])
-        replica.meet("back")
+        replica.barrier("back")
         replica.average(ALL, 4, later)
         assert replica.swaps >= swaps + 4
-    replica.meet("end", ALL if how == "frozen" else (0, 1))
+    replica.barrier("end", ALL if how == "frozen" else (0, 1))
     return replica.reports
 
 
@@ -211,7 +211,7 @@ def _fall_back(folder, gpu, cause):
         swaps = replica.swaps
         replica.average((0, 1), 4)
         assert replica.swaps == swaps + 1
-    replica.meet("end")
+    replica.barrier("end")
     return replica.reports
 
 
@@ -238,12 +238,12 @@ def _inspect_a_backend():
 
 
 @pytest.mark.integration
-def test_communicators_are_non_blocking_and_their_watchdog_is_off_whatever_the_environment_says():
+def test_communicators_are_non_blocking_and_override_the_watchdog_environment():
     assert simulated_gpu.run(_inspect_a_backend, env={"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}) == ("0", 0)
 
 
 def test_the_mean_divides_by_a_tensor_on_the_device():
-    """CUDA multiplies by the inverse of a number or of a CPU scalar, which rounds differently."""
+    """Given a Python or CPU scalar, CUDA multiplies by the reciprocal, which rounds differently."""
     divisors = []
 
     class Spy(TorchFunctionMode):
@@ -296,7 +296,7 @@ def test_partial_reduce_runs_over_nccl(tmp_path):
         pytest.param("gpu", "--preduce --overlap-sync", "a background thread", marks=thorough),
     ],
 )
-def test_a_job_that_cannot_use_nccl_says_so_once(tmp_path, devices, flags, words):
+def test_job_that_cannot_use_nccl_logs_the_fallback_once(tmp_path, devices, flags, words):
     job = simulated_gpu.train(tmp_path, "2x2", *flags.split(), *NCCL, devices=devices).check()
     (line,) = [line for line in job.output.splitlines() if FALLBACK in line]
     assert words in line

@@ -1,4 +1,4 @@
-"""Servers that keep copies for each other: what one of them has been told is not lost with it; without any process."""
+"""Replication of shards across parameter servers, without processes: losing a server loses no update."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.unit.replicas.test_parameter_server import COUNT, RULES, Kept, Paused
 
 
 @pytest.mark.parametrize(("servers", "copies"), [(1, 1), (2, 1), (2, 2), (5, 2), (5, 3)])
-def test_fewer_losses_than_copies_leave_everything_somewhere(servers: int, copies: int) -> None:
+def test_every_shard_survives_fewer_losses_than_copies(servers: int, copies: int) -> None:
     for lost in combinations(range(servers), copies - 1):
         assert ServerRing(servers, copies, frozenset(lost)).whole
     neighbours = frozenset(number % servers for number in range(servers - 1, servers - 1 + copies))
@@ -31,11 +31,11 @@ def test_fewer_losses_than_copies_leave_everything_somewhere(servers: int, copie
     assert {kept.count(number) for number in range(servers)} == {copies}, "all keep as much"
 
 
-def test_every_copy_is_told_and_one_answers() -> None:
-    kept, served = Kept(3, copies=2), ParameterServerClient(slice_bytes=64)
-    served.begin(())
-    kept.talk(served.start(weights()))
-    talk, answer = served.add(torch.ones(COUNT), factor=1.0), None
+def test_request_goes_to_every_copy_and_only_one_replies() -> None:
+    kept, client = Kept(3, copies=2), ParameterServerClient(slice_bytes=64)
+    client.begin(())
+    kept.talk(client.start(weights()))
+    talk, answer = client.add(torch.ones(COUNT), factor=1.0), None
     while not isinstance(request := talk.send(answer), AskServers):
         answer = ReplicaContext(0, 0, (0,), shares=sharding.even(3))
     questions, first = fan_out(request.questions, kept.ring)
@@ -48,8 +48,8 @@ def test_every_copy_is_told_and_one_answers() -> None:
 
 @pytest.mark.parametrize("name", RULES)
 @pytest.mark.parametrize("lost", range(3))
-def test_training_goes_on_without_a_server_as_if_it_were_there(name: str, lost: int) -> None:
-    """Weights and what the servers' optimiser remembers; with one pipeline bit for bit."""
+def test_losing_a_server_does_not_change_training(name: str, lost: int) -> None:
+    """With one pipeline the result is bitwise equal, so the servers' optimiser state survives too."""
     options = ("--kvstore", "dist_async", "--slice-bytes", "400", *RULES[name])
     whole = trained(Kept(3), sync=sync_of(*options), steps=6)
     kept, sync = Kept(3, copies=2, again=True), sync_of(*options)
@@ -60,8 +60,8 @@ def test_training_goes_on_without_a_server_as_if_it_were_there(name: str, lost: 
     assert torch.equal(x, whole)
 
 
-def refilled(kept: Kept, number: int, slices: Sequence[Slice]) -> None:
-    """A server that was lost is there again, empty, and gets what others keep for it."""
+def refill_server(kept: Kept, number: int, slices: Sequence[Slice]) -> None:
+    """Replace a lost server with an empty one and fill it from the other copies."""
 
     def asked(questions: Sequence[tuple[Peer, Payload]], stream: str) -> list[Payload | None]:
         (peer, question), *_ = questions
@@ -75,8 +75,8 @@ def refilled(kept: Kept, number: int, slices: Sequence[Slice]) -> None:
 
 
 @pytest.mark.parametrize("name", [*RULES, "dc-asgd-adaptive", "staleness-lr"])
-def test_a_server_that_was_filled_does_as_if_it_had_never_been_away(name: str) -> None:
-    """All others are lost one after another, and come back; two pipelines push, the second now and then."""
+def test_refilled_server_gives_the_result_of_a_run_without_faults(name: str) -> None:
+    """Each server in turn is lost and refilled; the second of two pipelines skips every third push."""
     options = RULES.get(name, ("--async-rule", name, "--momentum", "0.9"))
     found = []
     for faults in (False, True):
@@ -91,15 +91,15 @@ def test_a_server_that_was_filled_does_as_if_it_had_never_been_away(name: str) -
                 for pipeline, sync in enumerate(syncs):
                     kept.talk(sync.settle(x, Group(step, (0, 1))), pipeline)
                 if faults:
-                    refilled(kept, step // 4 - 1, syncs[0].slices)
+                    refill_server(kept, step // 4 - 1, syncs[0].slices)
             elif step % 4 == 2 and faults:
                 kept.ring = kept.ring.without(step // 4)
         found.append(x)
     assert torch.equal(*found)
 
 
-def test_a_slow_pipeline_gets_its_mean_from_the_copy_though_the_others_have_gone_on() -> None:
-    """They have left their next gradients there, in the place of those that it is the mean of."""
+def test_slow_pipeline_gets_its_mean_from_a_copy_after_the_others_moved_on() -> None:
+    """The others have by then overwritten their gradients there with those of the next step."""
     kept, syncs = Kept(2, pipelines=2, copies=2), [sync_of("--kvstore", "dist_sync") for _ in range(2)]
     first = [Paused(kept, sync.combine(weights(n), 1, None), n) for n, sync in enumerate(syncs)]
     mean = (weights(0) + weights(1)) / 2
@@ -109,7 +109,7 @@ def test_a_slow_pipeline_gets_its_mean_from_the_copy_though_the_others_have_gone
     assert torch.equal(first[1].go_on(Group(1, (0, 1))), mean)
 
 
-def test_more_copies_than_servers_are_refused_with_the_remedy() -> None:
+def test_more_copies_than_servers_are_rejected_with_a_remedy() -> None:
     check_server_replicas(2, 2)
     with pytest.raises(UserError, match=r"--server-replicas 2 with 1 server: .* give heturun -s 2"):
         check_server_replicas(2, 1)

@@ -1,4 +1,4 @@
-"""Programs for NCCL finish when every send blocks, lose no time by it, and train to the same weights."""
+"""Launch-ordered programs for NCCL finish when every send blocks, lose little time, and give the same weights."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_crossing_transfers_are_one_batch_and_nothing_else_changes():
         ("SA0", "RA0"),  # never launched
     ],
 )
-def test_the_validator_finds_what_only_blocking_sends_break(first, second):
+def test_validator_finds_deadlocks_that_need_blocking_sends(first, second):
     texts = {(0, 0): first, (0, 1): second}
     simulate({place: iter(parse(text)) for place, text in texts.items()})
     with pytest.raises(DeadlockError):
@@ -101,13 +101,13 @@ def test_the_validator_finds_what_only_blocking_sends_break(first, second):
 
 
 @pytest.mark.parametrize("each", [1, 2])
-def test_validation_is_ordered_too(each):
+def test_forward_only_programs_finish_when_sends_block(each):
     shape = PipelineSpec(stages=3 * each, stages_per_worker=each, ordered=True)
     spans = simulate({(0, worker): forward_only(shape, worker, range(7)) for worker in range(3)}, blocking=shape)
     assert sum(span.action.op is Op.FORWARD for span in spans) == 7 * shape.stages
 
 
-def test_an_endless_feed_is_read_only_as_far_as_the_first_stage_has_come():
+def test_endless_feed_is_read_only_as_far_as_the_first_stage_has_run():
     class Endless:
         furthest = 0
 
@@ -124,7 +124,7 @@ def test_an_endless_feed_is_read_only_as_far_as_the_first_stage_has_come():
                 assert feed.furthest <= action.microbatch + 4
 
 
-def test_no_exchange_comes_between_asking_for_a_group_and_mixing():
+def test_no_exchange_separates_the_group_request_from_mixing():
     for written in programs(
         SCHEDULES["pipedream"], shape_of("pipedream", 4, "all", mixing=1, first_come=True), range(9)
     ):
@@ -145,8 +145,8 @@ def test_the_memory_estimate_counts_tied_gradients_that_are_received_ahead():
     assert most > 1 and ordered - unordered == (most - 1) * 1000
 
 
-class Blocking:
-    """Hands messages to `inner` only in an exchange, which waits for the peer."""
+class BlockingTransport:
+    """A transport that passes messages to `inner` only in `exchange`, which waits for the peer."""
 
     def __init__(self, inner, worker, barriers):
         self.inner, self.worker, self.barriers, self.queued = inner, worker, barriers, {}
@@ -172,6 +172,6 @@ def test_a_tied_bert_trains_to_the_same_bits_over_sends_that_block(schedule, mic
     job = bert_job(3, schedule, microbatches=microbatches, batches=5, options=StageOptions(max_norm=0.5))
     _, expected = run_threads(job, local_transports(3, timeout_s=30))
     barriers = {frozenset(pair): threading.Barrier(2) for pair in ((0, 1), (1, 2), (0, 2))}
-    ends = [Blocking(end, worker, barriers) for worker, end in enumerate(local_transports(3, timeout_s=30))]
+    ends = [BlockingTransport(end, worker, barriers) for worker, end in enumerate(local_transports(3, timeout_s=30))]
     _, state = run_threads(replace(job, ordered=True), ends)
     assert_equal(state, expected, tolerance=0)

@@ -1,4 +1,4 @@
-"""The schedules as pictures."""
+"""Pipeline schedules and program passes, compared with their expected text form."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_gpipe_does_all_forwards_first() -> None:
     assert order("gpipe", 1, 2, 4, 4) == "F0 F1 F2 F3 B0 B1 B2 B3 U3"
 
 
-def test_1f1b_keeps_as_many_in_flight_as_stages_follow() -> None:
+def test_1f1b_warm_up_depth_is_the_number_of_remaining_stages() -> None:
     assert order("1f1b", 0, 4, 6, 6) == "F0 F1 F2 F3 B0 F4 B1 F5 B2 B3 B4 B5 U5"
     assert order("1f1b", 2, 4, 6, 6) == "F0 F1 B0 F2 B1 F3 B2 F4 B3 F5 B4 B5 U5"
     assert order("1f1b", 3, 4, 6, 6) == "F0 B0 F1 B1 F2 B2 F3 B3 F4 B4 F5 B5 U5"
@@ -40,12 +40,12 @@ def test_1f1b_with_few_microbatches_is_not_deeper_than_a_batch() -> None:
     assert order("1f1b", 0, 4, 2, 4) == "F0 F1 B0 B1 U1 F2 F3 B2 B3 U3"
 
 
-def test_pipedream_updates_at_every_backward_and_never_runs_empty() -> None:
+def test_pipedream_updates_after_every_backward_without_flushing() -> None:
     assert order("pipedream", 0, 3, 1, 6) == "F0 F1 F2 B0 U0 F3 B1 U1 F4 B2 U2 F5 B3 U3 B4 U4 B5 U5"
     assert order("pipedream", 2, 3, 1, 3) == "F0 B0 U0 F1 B1 U1 F2 B2 U2"
 
 
-def test_a_stage_of_pipedream_holds_as_many_versions_as_stages_follow() -> None:
+def test_pipedream_stashes_one_weight_version_per_remaining_stage() -> None:
     for stages in (1, 2, 3, 4, 7):
         for stage in range(stages):
             shape = PipelineSpec(stages=stages)
@@ -53,7 +53,7 @@ def test_a_stage_of_pipedream_holds_as_many_versions_as_stages_follow() -> None:
             assert peak_versions(updates_of(SCHEDULES["1f1b"], shape, stage, range(50))) == 1
 
 
-def test_accumulation_updates_after_several_batches_and_after_the_rest() -> None:
+def test_accumulation_updates_every_n_batches_and_after_the_remainder() -> None:
     shape = PipelineSpec(stages=1, microbatches=2, accumulate=2)
     assert render(updates_of(SCHEDULES["1f1b"], shape, 0, range(6))) == "F0 B0 F1 B1 F2 B2 F3 B3 U3 F4 B4 F5 B5 U5"
 
@@ -104,7 +104,7 @@ def test_every_microbatch_goes_forward_and_back_once_within_the_window(count: in
 
 
 @given(st.lists(st.builds(Action, st.sampled_from(list(Op)), st.integers(0, 10**6), st.none() | st.integers(0, 99))))
-def test_the_text_form_is_read_back(actions: list[Action]) -> None:
+def test_text_form_round_trips(actions: list[Action]) -> None:
     assert parse(render(actions)) == actions
 
 
@@ -130,13 +130,13 @@ def test_interleaved_with_one_stage_per_worker_is_1f1b() -> None:
         assert one == other
 
 
-def test_messages_of_several_stages_between_two_workers_have_channels_of_their_own() -> None:
+def test_each_stage_pair_between_two_workers_has_its_own_channel() -> None:
     shape = PipelineSpec(stages=4, stages_per_worker=2, microbatches=4)  # 0 -> 1 -> 2 -> 3 on workers 0, 1, 0, 1
     down, up = {(0, 1, "A"), (1, 0, "A1"), (0, 1, "A1")}, {(1, 0, "G"), (0, 1, "G1"), (1, 0, "G1")}
     assert edges(SCHEDULES["interleaved"], shape) == down | up
 
 
-def test_what_is_in_flight_is_counted_by_stage() -> None:
+def test_max_in_flight_is_counted_per_stage() -> None:
     shape = PipelineSpec(stages=4, microbatches=8)
     found = {name: [max_in_flight(SCHEDULES[name], shape, worker)[worker] for worker in range(4)] for name in FLUSHED}
     assert found == {"gpipe": [8, 8, 8, 8], "1f1b": [4, 3, 2, 1], "interleaved": [4, 3, 2, 1]}
@@ -147,7 +147,7 @@ def test_what_is_in_flight_is_counted_by_stage() -> None:
 
 
 class Split(str, Enum):
-    """A backward in two parts, as zero-bubble schedules have it."""
+    """A backward split into input and weight gradients, as in zero-bubble schedules."""
 
     traits: Traits
 
@@ -160,8 +160,8 @@ class Split(str, Enum):
     WEIGHTS = "BW", Traits(ends_graph=True)
 
 
-def test_passes_ask_what_an_operation_does_not_which_one_it_is() -> None:
-    """A backward in two parts needs no change of theirs."""
+def test_passes_depend_on_op_traits_and_not_on_specific_ops() -> None:
+    """A split backward needs no change to the passes."""
     shape = PipelineSpec(stages=3, norm=True)
     order = [Action(op, 0) for op in (Op.FORWARD, Split.INPUTS, Split.WEIGHTS)]
     updated = with_updates(order, shape.ends_update)
@@ -169,28 +169,28 @@ def test_passes_ask_what_an_operation_does_not_which_one_it_is() -> None:
     assert text == "RA0 F0 SA0 RG0 BI0 SG0 RO0 J0 BW0 R0 N0 U0 W0 X0"
 
 
-def test_whoever_asks_for_those_who_are_ready_has_computed_its_own_part() -> None:
-    """Else they would wait for it, for as long as a backward takes there, and be as slow as the slowest."""
+def test_first_come_groups_are_requested_after_the_backward() -> None:
+    """Otherwise the other members would wait for this replica's backward and run at the speed of the slowest."""
     shape = PipelineSpec(stages=2, mixing=2, first_come=True)
     text = render(program(SCHEDULES["pipedream"], shape, 1, range(2)))
     assert text == "RA0 L0 F0 B0 SG0 U0 RA1 L1 F1 B1 SG1 J1 U1 W1 X1"
 
 
-def test_every_receive_answers_one_send() -> None:
+def test_every_receive_op_has_a_matching_send_op() -> None:
     sends = {op.traits.sends: op.traits.hop for op in Op if op.traits.sends}
     receives = {op.traits.receives: -op.traits.hop for op in Op if op.traits.receives}
     assert sends == receives and sends.keys() <= CHANNELS.keys()
     assert all(op.traits.waits for op in Op if op.traits.receives or op.traits.meets)
 
 
-def test_unknown_names_say_what_there_is() -> None:
+def test_unknown_schedule_and_action_names_are_rejected() -> None:
     with pytest.raises(UserError, match=r"unknown schedule 'zbv'; choose from \['gpipe'"):
         find_schedule("zbv")
     with pytest.raises(ValueError, match="'Z3' is not an action"):
         parse("F0 Z3")
 
 
-def test_mixing_asks_before_the_backward_and_averages_after_the_update() -> None:
+def test_mixing_requests_its_group_before_the_backward_and_averages_after_the_update() -> None:
     shape = PipelineSpec(stages=2, mixing=True)
     assert render(program(SCHEDULES["pipedream"], shape, 1, range(2))) == (
         "RA0 L0 F0 J0 B0 SG0 U0 W0 X0 RA1 L1 F1 J1 B1 SG1 U1 W1 X1"
@@ -201,7 +201,7 @@ def test_mixing_asks_before_the_backward_and_averages_after_the_update() -> None
     assert flushed == "L0 F0 B0 L1 F1 J1 B1 U1 W1 X1"
 
 
-def test_a_tied_weight_leaves_after_it_was_mixed() -> None:
+def test_tied_weight_is_sent_after_mixing() -> None:
     shape = PipelineSpec(stages=2, mixing=True, tie=(0, 1))
     owner = render(program(SCHEDULES["gpipe"], shape, 0, range(1)))
     assert owner == "L0 F0 SA0 RG0 J0 B0 RT0 U0 W0 X0 SW0"

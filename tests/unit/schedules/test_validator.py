@@ -62,10 +62,8 @@ def test_the_bubble_of_a_flushed_schedule_is_the_textbook_one(name: str) -> None
 
 @pytest.mark.parametrize("microbatches", [4, 5, 7, 8, 11, 16])
 @pytest.mark.parametrize(("workers", "stages_per_worker"), [(2, 2), (3, 2), (4, 2), (4, 3)])
-def test_the_bubble_of_interleaved_stages_is_the_papers(
-    workers: int, stages_per_worker: int, microbatches: int
-) -> None:
-    """Its share is (W - 1) / (V M), V times less than with one stage per worker (Narayanan et al., 2021, 2.2)."""
+def test_interleaved_bubble_matches_the_paper(workers: int, stages_per_worker: int, microbatches: int) -> None:
+    """The bubble is (W - 1) / (V M), V times less than with one stage per worker (Narayanan et al. 2021, 2.2)."""
     shape = PipelineSpec(
         stages=workers * stages_per_worker, stages_per_worker=stages_per_worker, microbatches=microbatches
     )
@@ -83,30 +81,30 @@ def test_pipedream_fills_the_pipe_once_for_many_batches() -> None:
     assert makespan("pipedream", PipelineSpec(stages=4), 100) == 3.0 * (100 + 3)
 
 
-def test_a_pipeline_that_waits_for_itself_is_named() -> None:
+def test_circular_wait_is_reported_with_the_blocked_actions() -> None:
     programs = {(0, 0): iter(parse("RG0 F0 SA0")), (0, 1): iter(parse("RA0 F0 SG0"))}
     with pytest.raises(DeadlockError, match="stage 0 at RG0, stage 1 at RA0"):
         simulate(programs)
 
 
-def test_a_message_in_the_wrong_order_is_named() -> None:
+def test_out_of_order_message_is_reported() -> None:
     programs = {(0, 0): iter(parse("SA1 SA0")), (0, 1): iter(parse("RA0 RA1"))}
     with pytest.raises(DeadlockError, match="stage 1 at RA0 finds SA1 of stage 0"):
         simulate(programs)
 
 
-def test_workers_with_several_stages_are_not_called_like_one_of_them() -> None:
+def test_deadlock_error_names_workers_when_they_hold_several_stages() -> None:
     programs = {(0, 0): iter(parse("0F0 0SA0 2RA0")), (0, 1): iter(parse("1RA0 3RA0"))}
     with pytest.raises(DeadlockError, match="worker 0 at 2RA0, worker 1 at 3RA0"):
         simulate(programs)
 
 
-def test_messages_of_two_stages_are_told_apart_whatever_comes_first() -> None:
-    """From worker 0 to worker 1: of stage 0 for 1, and of 2 for 3."""
+def test_messages_of_two_stages_may_be_received_in_any_order() -> None:
+    """Worker 0 sends to worker 1 both from stage 0 to 1 and from stage 2 to 3."""
     simulate({(0, 0): iter(parse("0SA0 2SA0 0SA1")), (0, 1): iter(parse("3RA0 1RA0 1RA1"))})
 
 
-def test_a_message_that_nobody_takes_is_named() -> None:
+def test_unreceived_message_is_reported() -> None:
     with pytest.raises(DeadlockError, match="nobody receives SA0 of stage 0"):
         simulate({(0, 0): iter(parse("SA0")), (0, 1): iter(parse("F0"))})
 

@@ -1,4 +1,4 @@
-"""Deferred statistics are those of the whole batch: for every kind of BatchNorm, and also far away from zero."""
+"""Deferred BatchNorm has the running statistics of the whole batch, for every variant and for large means."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_statistics_are_those_of_the_whole_batch(kind: str, momentum: float | No
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_a_large_mean_does_not_cost_the_variance_its_digits(dtype: torch.dtype) -> None:
+def test_variance_stays_accurate_with_a_large_mean(dtype: torch.dtype) -> None:
     batch = batch_of((64, 3, 8, 8), mean=1000.0, dtype=dtype)
     ours = deferred(nn.BatchNorm2d(3, momentum=1.0, dtype=dtype), [batch], parts=16)
     expected = batch.double().var((0, 2, 3))
@@ -61,14 +61,14 @@ def test_a_large_mean_does_not_cost_the_variance_its_digits(dtype: torch.dtype) 
     torch.testing.assert_close(ours.running_var.double(), expected, rtol=1e-3, atol=0)
 
 
-def test_half_precision_is_added_up_in_single() -> None:
+def test_half_precision_is_accumulated_in_float32() -> None:
     batch = batch_of((64, 3, 8, 8), mean=10.0).half()
     ours = deferred(nn.BatchNorm2d(3, momentum=1.0), [batch], parts=16)
     assert ours.running_var is not None
     torch.testing.assert_close(ours.running_var.double(), batch.double().var((0, 2, 3)), rtol=1e-3, atol=0)
 
 
-def test_nothing_moves_without_a_forward_and_evaluation_is_not_counted() -> None:
+def test_commit_without_a_training_forward_keeps_the_statistics() -> None:
     module = deferred(nn.BatchNorm1d(3), [])
     module.commit()
     module.eval()(batch_of((4, 3), mean=5.0))
@@ -77,12 +77,12 @@ def test_nothing_moves_without_a_forward_and_evaluation_is_not_counted() -> None
     assert module.num_batches_tracked == 0
 
 
-def test_a_norm_without_statistics_stays_what_it_is() -> None:
+def test_norm_without_running_statistics_is_not_replaced() -> None:
     plain = nn.BatchNorm1d(3, track_running_stats=False)
     assert defer_batch_norm(plain) is plain
 
 
-def test_a_norm_in_two_places_stays_one() -> None:
+def test_shared_norm_stays_shared() -> None:
     norm = nn.BatchNorm1d(3)
     chain = defer_batch_norm(nn.Sequential(norm, nn.Linear(3, 3), norm, nn.Sequential(norm)))
     assert isinstance(chain, nn.Sequential) and isinstance(chain[3], nn.Sequential)
@@ -90,7 +90,7 @@ def test_a_norm_in_two_places_stays_one() -> None:
 
 
 class Odd(nn.BatchNorm2d):
-    """A norm with arithmetic of its own."""
+    """A BatchNorm subclass with a custom forward."""
 
     def forward(self, input: Tensor) -> Tensor:
         return super().forward(input * 2)
@@ -109,7 +109,7 @@ def test_a_norm_that_cannot_be_deferred_is_refused_in_one_line(norm: Any) -> Non
     assert "\n" not in str(refusal.value)
 
 
-def test_replicas_share_running_statistics_and_not_those_of_half_a_batch() -> None:
+def test_floating_buffers_exclude_the_deferred_accumulators() -> None:
     block = BlockModule(0, "norm.", nn.BatchNorm1d(3))
     make = partial(torch.optim.SGD, lr=0.1)
     stage = Stage([Chunk([block])], make, device=torch.device("cpu"), options=StageOptions(deferred_batchnorm=True))

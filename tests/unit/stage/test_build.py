@@ -28,7 +28,7 @@ def test_make_stage_finds_the_shared_parameters_once() -> None:
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_the_unwrapped_step_gives_the_same_bits_and_only_it_skips_hooks(name: str) -> None:
+def test_unwrapped_step_is_bitwise_equal_and_skips_hooks_only_for_its_instance(name: str) -> None:
     make = make_optimizer(name, learning_rate=0.1, weight_decay=0.01)
     ours, torchs = (nn.Parameter(torch.linspace(-1, 1, 32).view(4, 8)) for _ in range(2))
     unwrapped, plain, hooked = build_optimizer(make, [ours]), make([torchs]), []

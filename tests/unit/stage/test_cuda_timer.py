@@ -1,4 +1,4 @@
-"""The GPU's clock: spans are those of the device, however far the host has run ahead."""
+"""`CudaTimer` records spans in device time, however far the host has run ahead."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from tests.helpers.pipeline_harness import OPTIMIZERS, Job, cuts, small_mlp
 
 @dataclass
 class Device:
-    """A device with one stream, which works off what is queued while its time passes; the host has a time too."""
+    """A fake device with one stream of queued work, and separate clocks for device and host."""
 
     host_s: float = 100.0
-    done_s: float = 0.0  # the device's own clock: how far it has come
-    queued_s: float = 0.0  # and when it will have finished everything
+    done_s: float = 0.0  # device time up to which work has finished
+    queued_s: float = 0.0  # device time at which all queued work finishes
 
     def launch(self, seconds: float) -> None:
         self.queued_s += seconds
@@ -75,7 +75,7 @@ class Bench:
         return [(str(action), start, end) for _, _, action, start, end in self.recorder.spans()]
 
 
-def test_spans_are_the_devices_though_the_host_queues_all_at_once() -> None:
+def test_spans_use_device_time_when_the_host_queues_ahead() -> None:
     bench = Bench()
     bench.clock.begin()
     for text, seconds in (("F0", 1.0), ("RG0", 0.5), ("B0", 2.0), ("U0", 0.25)):
@@ -89,7 +89,7 @@ def test_spans_are_the_devices_though_the_host_queues_all_at_once() -> None:
     assert bubble_fraction(bench.recorder.spans()) == pytest.approx(0.5 / 3.75)
 
 
-def test_nothing_waits_for_what_is_not_over() -> None:
+def test_reading_the_timer_does_not_wait_for_unfinished_work() -> None:
     bench = Bench()
     bench.clock.begin()
     bench.act("F0", 1.0)
@@ -103,7 +103,7 @@ def test_nothing_waits_for_what_is_not_over() -> None:
     assert bench.device.host_s == 100.0
 
 
-def test_steps_end_where_the_host_said_so_not_where_it_was_by_then() -> None:
+def test_steps_end_at_their_position_in_the_stream() -> None:
     bench = Bench()
     bench.clock.begin()
     for step in range(3):
@@ -114,14 +114,14 @@ def test_steps_end_where_the_host_said_so_not_where_it_was_by_then() -> None:
     assert [text for text, _, _ in bench.spans()] == ["F1", "U1", "F2", "U2"]
 
 
-def test_a_new_beginning_does_not_count_the_time_between() -> None:
+def test_begin_excludes_the_time_since_the_previous_run() -> None:
     bench = Bench()
     bench.clock.begin()
     bench.act("F0", 1.0)
     bench.clock.settle()
     bench.device.launch(7.0)  # a validation, say
     bench.clock.begin()
-    bench.device.host_s += 2.0  # the host dawdles, and the device with it
+    bench.device.host_s += 2.0  # the host stalls, and the device idles
     bench.device.launch(2.0)
     bench.act("F1", 1.0)
     bench.clock.end_step()
@@ -131,7 +131,7 @@ def test_a_new_beginning_does_not_count_the_time_between() -> None:
 
 
 def executor_on(device: Device, clock: CudaTimer | None, hooks: Hooks) -> Executor:
-    """A stage whose forwards take 1 s, backwards 2 s and updates 0.5 s of `device`."""
+    """Return an executor whose forwards take 1 s, backwards 2 s and updates 0.5 s on `device`."""
     job = Job(model=small_mlp(), counts=cuts(8, 1), schedule="1f1b", batches=9)
     seconds = {"forward": 1.0, "backward": 2.0, "update": 0.5, "evaluate": 4.0}
 
@@ -153,7 +153,7 @@ def executor_on(device: Device, clock: CudaTimer | None, hooks: Hooks) -> Execut
     return Executor(stage, local_transports(1)[0], position=0, shape=PipelineSpec(stages=1), hooks=hooks, clock=clock)
 
 
-def test_an_executor_with_a_clock_is_busy_as_long_as_the_device() -> None:
+def test_executor_with_a_timer_reports_the_devices_busy_time() -> None:
     bench = Bench()
     executor = executor_on(bench.device, bench.clock, Hooks(updated=lambda microbatch: bench.clock.end_step()))
     executor.run(program(SCHEDULES["1f1b"], PipelineSpec(stages=1, microbatches=2), 0, range(4)))

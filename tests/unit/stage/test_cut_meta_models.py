@@ -108,7 +108,7 @@ def test_reset_parameters_rebuilds_a_buffer(tmp_path):
         (NeedsItsWeights, {}, r"cannot be traced without its weights \(AssertionError: weights too small"),
     ],
 )
-def test_what_would_stay_uninitialised_is_refused_in_one_line(kind, changes, message, tmp_path):
+def test_uninitialised_tensors_are_rejected_in_one_line(kind, changes, message, tmp_path):
     state = {name: each for name, each in (Table().state_dict() | changes).items() if each is not None}
     with pytest.raises(UserError, match=message) as caught:
         cut_from_file(kind, tmp_path, state)

@@ -1,4 +1,4 @@
-"""Cut models in the real engine, against plain PyTorch loops over the whole model."""
+"""Models partitioned by `heturun.cut`, trained in the real engine and compared with plain PyTorch loops."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pipelined equals plain: every schedule against unsplit training, bit for bit where the arithmetic allows it."""
+"""Every pipeline schedule equals unsplit training, bitwise where the arithmetic allows it."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def mlp_job(stages: int, schedule: str, *, dropout: float = 0.3, batchnorm: bool
 
 
 def bert_batch(microbatch: int) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
-    """Three sequences of 12 tokens, one of them shorter; as many masked tokens as chance has it."""
+    """Return three sequences of 12 tokens, one of them padded, with a random number of masked tokens."""
     generator = torch.Generator().manual_seed(microbatch)
     ids = torch.randint(50, (3, 12), generator=generator)
     segments = torch.randint(2, (3, 12), generator=generator)
@@ -144,7 +144,7 @@ def test_a_tied_bert_equals_the_unsplit_tied_one(stages: int, schedule: str, opt
     assert_equal(state, unsplit.train() if flushed else unsplit.train_with_delays(), tolerance=1e-5)
 
 
-def test_a_tied_weight_that_was_copied_or_averaged_is_shared_again() -> None:
+def test_share_tied_weight_propagates_an_external_change() -> None:
     (owner, borrower), _ = run_threads(bert_job(2, "gpipe", microbatches=2), local_transports(2, timeout_s=60))
     (loan,) = borrower.stage.borrowed
     value = dict(owner.stage.model_state())[f"model.{loan.owner_name}"]

@@ -1,4 +1,4 @@
-"""What an executor sends to whom, and that it keeps nothing when a program is over."""
+"""The executor sends only along the program's edges and leaves no buffers behind."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from tests.unit.stage.test_equivalence import bert_job
 SCHEDULED = ("gpipe", "1f1b", "pipedream")
 
 
-class Watched:
-    """A transport that remembers who was sent something on which channel."""
+class RecordingTransport:
+    """A transport that records the (sender, receiver, channel) of every send."""
 
     def __init__(self, inner: LocalTransport, stage: int) -> None:
         self._inner, self._stage = inner, stage
@@ -41,7 +41,7 @@ class Watched:
 
 
 def mlp_job(stages: int, schedule: str, **values: Any) -> Job:
-    """Three updates of two batches each, of four micro-batches where batches are split."""
+    """Return a job of three updates of two batches each, with four micro-batches for flushed schedules."""
     model = small_mlp(dropout=0.3)
     flushed = schedule in ("gpipe", "1f1b")
     return Job(
@@ -51,7 +51,7 @@ def mlp_job(stages: int, schedule: str, **values: Any) -> Job:
 
 
 def evaluate_all(executors: Sequence[Executor], count: int) -> list[dict[str, float]]:
-    """A validation of `count` micro-batches by all stages at once."""
+    """Evaluate `count` micro-batches on all stages concurrently."""
     results: list[dict[str, float]] = [{}] * len(executors)
     shape = PipelineSpec(stages=sum(len(executor.stage.chunks) for executor in executors))
 
@@ -71,10 +71,10 @@ NORMS = {"clipped": {"max_norm": 0.05}, "fp16": {"amp": torch.float16}, "free": 
 
 @pytest.mark.parametrize("schedule", SCHEDULED)
 @pytest.mark.parametrize(("stages", "kind"), [*((n, "clipped") for n in range(1, 9)), (4, "fp16"), (4, "free")])
-def test_devices_send_along_the_edges_and_every_book_is_empty_afterwards(stages: int, kind: str, schedule: str) -> None:
+def test_sends_follow_the_edges_and_all_buffers_end_empty(stages: int, kind: str, schedule: str) -> None:
     norm: dict[str, Any] = NORMS[kind]
     job = mlp_job(stages, schedule, options=StageOptions(**norm))
-    watched = [Watched(end, stage) for stage, end in enumerate(local_transports(stages, timeout_s=60))]
+    watched = [RecordingTransport(end, stage) for stage, end in enumerate(local_transports(stages, timeout_s=60))]
     executors, _ = run_threads(job, watched)
     assert [executor.pending() for executor in executors] == [{}] * stages
     assert all(executor.stage.weights.newest.holders == 0 for executor in executors)
@@ -83,24 +83,24 @@ def test_devices_send_along_the_edges_and_every_book_is_empty_afterwards(stages:
     assert sums[-1]["samples"] == 5 * 6 and not any(sums[:-1])
     assert [executor.pending() for executor in executors] == [{}] * stages
 
-    used = {each for bag in watched for each in bag.sent if each[2] not in HOST_CHANNELS}
+    used = {each for transport in watched for each in transport.sent if each[2] not in HOST_CHANNELS}
     shape = PipelineSpec(stages=stages, microbatches=job.microbatches, accumulate=2, norm=bool(norm))
     assert used == edges(SCHEDULES[schedule], shape)
-    norms = {each[:2] for bag in watched for each in bag.sent if each[2] == "N"}
+    norms = {each[:2] for transport in watched for each in transport.sent if each[2] == "N"}
     everybody = {(one, other) for one in range(stages) for other in range(stages) if one != other}
     assert norms == (everybody if norm else set())
 
 
 @pytest.mark.parametrize("schedule", SCHEDULED)
-def test_a_tied_weight_has_edges_of_its_own(schedule: str) -> None:
+def test_tied_weight_adds_its_own_edges(schedule: str) -> None:
     flushed = schedule != "pipedream"
     options = StageOptions(max_norm=0.5)
     job = bert_job(4, schedule, microbatches=3 if flushed else 1, batches=3, options=options)
-    watched = [Watched(end, stage) for stage, end in enumerate(local_transports(4, timeout_s=60))]
+    watched = [RecordingTransport(end, stage) for stage, end in enumerate(local_transports(4, timeout_s=60))]
     executors, _ = run_threads(job, watched)
     assert [executor.pending() for executor in executors] == [{}] * 4
     assert all(loan.gradient is None for executor in executors for loan in executor.stage.borrowed)
-    used = {each for bag in watched for each in bag.sent if each[2] not in HOST_CHANNELS}
+    used = {each for transport in watched for each in transport.sent if each[2] not in HOST_CHANNELS}
     shape = PipelineSpec(stages=4, microbatches=job.microbatches, norm=True, tie=(0, 3))
     neighbours = {(0, 1, "A"), (1, 0, "G"), (1, 2, "A"), (2, 1, "G"), (2, 3, "A"), (3, 2, "G")}
     assert used == edges(SCHEDULES[schedule], shape) == neighbours | {(0, 3, "W"), (3, 0, "T")}
@@ -108,7 +108,7 @@ def test_a_tied_weight_has_edges_of_its_own(schedule: str) -> None:
 
 @pytest.mark.parametrize("tied", [False, True], ids=["mlp", "tied bert"])
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
-def test_a_clipped_run_has_the_same_digits_wherever_it_is_cut(schedule: str, tied: bool) -> None:
+def test_clipped_run_is_bitwise_independent_of_the_partition(schedule: str, tied: bool) -> None:
     options = StageOptions(max_norm=0.05)
 
     def trained(stages: int) -> dict[str, Tensor]:
@@ -122,7 +122,7 @@ def test_a_clipped_run_has_the_same_digits_wherever_it_is_cut(schedule: str, tie
         assert_equal(trained(stages), whole, tolerance=0)
 
 
-def test_the_norm_is_that_of_all_parameters() -> None:
+def test_gradient_squares_cover_every_parameter() -> None:
     job = mlp_job(1, "gpipe", options=StageOptions(max_norm=1e9))
     executors, _ = run_threads(replace(job, batches=2), local_transports(1))
     stage = executors[0].stage

@@ -1,4 +1,4 @@
-"""Parameters that are not trained stay as they are; parameters of several dtypes keep theirs."""
+"""Frozen parameters are never updated, and parameters of mixed dtypes keep their dtype."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ class Double(nn.Module):
         return torch.tanh(self.linear(x.double())).float()
 
 
-def changed(model: LayeredModel) -> LayeredModel:
-    """The model with two frozen blocks and one in float64."""
+def with_frozen_and_float64(model: LayeredModel) -> LayeredModel:
+    """Return the model with two frozen blocks and one in float64."""
 
     def build(index: int, block: Block) -> nn.Module:
         module = Double(block.build()) if index == DOUBLE else block.build()
@@ -60,9 +60,9 @@ def is_double(name: str) -> bool:
     return name.removeprefix("model.").startswith(MODEL.blocks[DOUBLE].prefix)
 
 
-def whole(*, name: str = "sgd", seed: int = 0, options: StageOptions | None = None) -> Stage:
+def unsplit_stage(*, name: str = "sgd", seed: int = 0, options: StageOptions | None = None) -> Stage:
     rule = make_optimizer(name, learning_rate=0.1, weight_decay=0.1)
-    return make_stage(changed(MODEL), (8,), 0, rule, seed=seed, criterion=None, options=options)
+    return make_stage(with_frozen_and_float64(MODEL), (8,), 0, rule, seed=seed, criterion=None, options=options)
 
 
 def values(stage: Stage) -> dict[str, Tensor]:
@@ -80,8 +80,8 @@ def step(stage: Stage, microbatch: int) -> None:
 
 @pytest.mark.parametrize("decay", [True, False])
 @pytest.mark.parametrize("name", ["sgd", "adamw", "lars", "lamb"])
-def test_frozen_parameters_are_not_touched_and_a_float64_block_stays_one(name: str, decay: bool) -> None:
-    stage = whole(name=name, options=StageOptions(decay_norm_and_bias=decay))
+def test_updates_skip_frozen_parameters_and_keep_float64(name: str, decay: bool) -> None:
+    stage = unsplit_stage(name=name, options=StageOptions(decay_norm_and_bias=decay))
     before = values(stage)
     for microbatch in range(0, 6, 2):
         step(stage, microbatch)
@@ -97,8 +97,8 @@ def test_frozen_parameters_are_not_touched_and_a_float64_block_stays_one(name: s
 
 
 @pytest.mark.parametrize("name", ["sgd", "adamw", "lars", "lamb"])
-def test_the_update_is_that_of_plain_torch(name: str) -> None:
-    stage, chain = whole(name=name), build_whole(changed(MODEL), 0)
+def test_update_equals_plain_pytorch(name: str) -> None:
+    stage, chain = unsplit_stage(name=name), build_whole(with_frozen_and_float64(MODEL), 0)
     rule = make_optimizer(name, learning_rate=0.1, weight_decay=0.1)
     plain = rule([p for p in chain.parameters() if p.requires_grad])
     for microbatch in range(3):
@@ -114,8 +114,8 @@ def test_the_update_is_that_of_plain_torch(name: str) -> None:
         assert torch.equal(mine, theirs)
 
 
-def test_what_replicas_mix_leaves_frozen_parameters_out_and_keeps_float64() -> None:
-    one, two = whole(), whole()
+def test_flat_vector_excludes_frozen_parameters_and_keeps_float64() -> None:
+    one, two = unsplit_stage(), unsplit_stage()
     step(one, 0)
     vector = StageVector(one)
     x = vector.read()
@@ -129,19 +129,19 @@ def test_what_replicas_mix_leaves_frozen_parameters_out_and_keeps_float64() -> N
     assert torch.equal(again, x[: vector.weights])
 
 
-def test_a_stage_with_frozen_parameters_is_copied_whole() -> None:
-    giver, taker = whole(name="adamw"), whole(name="adamw", seed=1)
-    step(giver, 0)
-    states = [States([WeightsState(s), OptimizerState(s), UpdatesState(s)]) for s in (giver, taker)]
+def test_state_copy_includes_frozen_parameters() -> None:
+    source, joiner = unsplit_stage(name="adamw"), unsplit_stage(name="adamw", seed=1)
+    step(source, 0)
+    states = [States([WeightsState(s), OptimizerState(s), UpdatesState(s)]) for s in (source, joiner)]
     states[1].copy_from(states[0].tensors(), states[0].values())
-    for stage in giver, taker:
+    for stage in source, joiner:
         step(stage, 2)
     one, two = (each.tensors() for each in states)
     assert one.keys() == two.keys() and all(torch.equal(one[name], two[name]) for name in one)
 
 
-def test_a_stage_of_nothing_but_frozen_blocks_passes_on_what_it_gets() -> None:
-    model = changed(MODEL)
+def test_fully_frozen_stage_propagates_gradients() -> None:
+    model = with_frozen_and_float64(MODEL)
     for position in (0, 1):
         counts = (1, 1, 6) if position else (2, 6)
         frozen = dataclasses.replace(model, blocks=(model.blocks[1], *model.blocks[1:])) if not position else model
@@ -153,13 +153,13 @@ def test_a_stage_of_nothing_but_frozen_blocks_passes_on_what_it_gets() -> None:
         (y,) = stage.forward(0, (torch.randn(4, 16),))
         gradients = stage.backward(0, (torch.ones_like(y),))
         assert position == 0 or not stage.gradient_squares().any()
-        assert stage.apply_norm(4.0)  # that of the other stages
+        assert stage.apply_norm(4.0)  # the other stages' contribution
         stage.update(0.1)
         assert len(gradients) == position and all(bool(g.any()) for g in gradients)
 
 
-def test_a_run_saves_resumes_and_exports_what_it_does_not_train(tmp_path: Path) -> None:
-    task = dataclasses.replace(tiny_task(), model=changed(tiny_task().model))
+def test_checkpoint_resume_and_export_include_frozen_parameters(tmp_path: Path) -> None:
+    task = dataclasses.replace(tiny_task(), model=with_frozen_and_float64(tiny_task().model))
 
     def run(folder: Path, **options: Any) -> None:
         settings = tiny_settings(folder, **options)
@@ -172,7 +172,7 @@ def test_a_run_saves_resumes_and_exports_what_it_does_not_train(tmp_path: Path) 
     run(tmp_path / "resumed", checkpoint=str(tmp_path / "two"), resume=begun, export=target, **options)
     one, two, exported = final(tmp_path / "one"), final(tmp_path / "two"), load_file(target)
     assert one.keys() == two.keys() and all(torch.equal(one[name], two[name]) for name in one)
-    model = changed(tiny_task().model)
+    model = with_frozen_and_float64(tiny_task().model)
     initial = full_state(model, list(build_whole(model, 0).links))
     assert exported.keys() == initial.keys()
     for name, value in exported.items():

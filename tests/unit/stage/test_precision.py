@@ -1,4 +1,4 @@
-"""Number formats, memory formats and compilation change how a stage computes, never what the pipeline means."""
+"""Mixed precision, channels-last and compilation keep a pipeline equivalent to unsplit training."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ SCHEDULES = ("gpipe", "1f1b", "pipedream")
 OVERFLOWING = 2.0**24  # a loss scale that float16 cannot hold at first
 
 
-class Mailbag:
-    """A transport that remembers what it was given to send, by channel."""
+class RecordingTransport:
+    """A transport that records the tensors that it sends, by channel."""
 
     def __init__(self, inner: LocalTransport) -> None:
         self._inner = inner
@@ -39,10 +39,10 @@ class Mailbag:
         return getattr(self._inner, name)
 
 
-def trained(job: Job) -> tuple[list[Executor], dict[str, Tensor], list[Mailbag]]:
-    mailbags = [Mailbag(transport) for transport in local_transports(len(job.counts), timeout_s=60)]
-    executors, state = run_threads(job, mailbags)
-    return executors, state, mailbags
+def trained(job: Job) -> tuple[list[Executor], dict[str, Tensor], list[RecordingTransport]]:
+    transports = [RecordingTransport(transport) for transport in local_transports(len(job.counts), timeout_s=60)]
+    executors, state = run_threads(job, transports)
+    return executors, state, transports
 
 
 def mlp_job(stages: int, schedule: str, *, dropout: float = 0.3, **values: Any) -> Job:
@@ -68,8 +68,8 @@ def resnet_job(stages: int, schedule: str, **options: Any) -> Job:
     )  # fmt: skip
 
 
-def of_the_model(state: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Without the optimiser's momenta, in which another order of additions shows most."""
+def model_tensors(state: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Drop the optimiser state, which is most sensitive to the order of summation."""
     return {name: tensor for name, tensor in state.items() if name.startswith("model.")}
 
 
@@ -82,7 +82,7 @@ class Autocast(Unsplit):
 
 
 class ScaledOptimizer:
-    """Loss scaling by the book: unscale, skip and halve at an overflow, double after `growth` good updates."""
+    """Reference loss scaling: unscale, skip and halve on overflow, double after `growth` good updates."""
 
     def __init__(self, inner: torch.optim.Optimizer, options: StageOptions) -> None:
         self.inner, self.scale, self.growth = inner, options.loss_scale, options.loss_scale_growth
@@ -130,10 +130,10 @@ class Scaled(Autocast):
 @pytest.mark.parametrize("stages", [1, 3])
 def test_pipelined_bf16_equals_unsplit_bf16_bit_for_bit(stages: int, schedule: str, optimizer: str) -> None:
     job = mlp_job(stages, schedule, optimizer=optimizer, options=StageOptions(amp=torch.bfloat16))
-    _, state, mailbags = trained(job)
+    _, state, transports = trained(job)
     unsplit = Autocast(job)
     assert_equal(state, unsplit.train_with_delays() if schedule == "pipedream" else unsplit.train(), tolerance=0)
-    travelled = [tensor for bag in mailbags for tensor in bag.sent["A"] + bag.sent["G"]]
+    travelled = [tensor for recorder in transports for tensor in recorder.sent["A"] + recorder.sent["G"]]
     assert all(tensor.dtype is torch.bfloat16 for tensor in travelled)
     assert all(tensor.dtype is torch.float32 for name, tensor in state.items() if "weight" in name)
     assert not torch.equal(
@@ -174,7 +174,7 @@ def test_the_scale_grows_between_updates_in_flight_and_is_undone_exactly(schedul
 
 
 @pytest.mark.parametrize("schedule", ["gpipe", "pipedream"])
-def test_clipping_measures_the_norm_without_the_scale(schedule: str) -> None:
+def test_clipping_uses_the_unscaled_gradient_norm(schedule: str) -> None:
     options = StageOptions(amp=torch.float16, loss_scale=1024.0, max_norm=0.05)
     job = mlp_job(3, schedule, options=options)
     _, state, _ = trained(job)
@@ -183,7 +183,7 @@ def test_clipping_measures_the_norm_without_the_scale(schedule: str) -> None:
     assert not torch.equal(state["model.head.linear.weight"], trained(free)[1]["model.head.linear.weight"])
 
 
-def test_a_loss_scaler_halves_at_once_and_doubles_in_time() -> None:
+def test_loss_scaler_halves_on_overflow_and_doubles_after_the_growth_interval() -> None:
     scaler = LossScaler(scale=8.0, growth_interval=2)
     seen = []
     for finite in (True, True, True, False, True, True, False, False, False, False, False, False):
@@ -212,9 +212,9 @@ def test_deferred_statistics_are_kept_when_an_update_is_skipped() -> None:
 @pytest.mark.parametrize("schedule", ["1f1b", "pipedream"])
 @pytest.mark.parametrize("stages", [1, 3])
 def test_channels_last_computes_the_same(stages: int, schedule: str) -> None:
-    executors, state, mailbags = trained(resnet_job(stages, schedule, channels_last=True))
+    executors, state, transports = trained(resnet_job(stages, schedule, channels_last=True))
     _, plain, _ = trained(resnet_job(stages, schedule))
-    assert_equal(state, of_the_model(plain), tolerance=2e-3)
+    assert_equal(state, model_tensors(plain), tolerance=2e-3)
     for executor in executors:
         stage = executor.stage
         kernels = [leaf for leaf in stage.weights.newest.leaves if leaf.dim() == 4 and leaf.shape[2] > 1]
@@ -223,7 +223,9 @@ def test_channels_last_computes_the_same(stages: int, schedule: str) -> None:
             kernel.untyped_storage().data_ptr() == stage.weights.newest.flats[torch.float32].data_ptr()
             for kernel in kernels
         )
-    images = [tensor for bag in mailbags for tensor in bag.sent["A"] + bag.sent["G"] if tensor.shape[2] > 1]
+    images = [
+        tensor for recorder in transports for tensor in recorder.sent["A"] + recorder.sent["G"] if tensor.shape[2] > 1
+    ]
     assert bool(images) == (stages > 1) and all(_is_channels_last(image) for image in images)
 
 
@@ -233,7 +235,7 @@ def _is_channels_last(tensor: Tensor) -> bool:
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("schedule", ["1f1b", "pipedream"])
-def test_norms_and_biases_are_spared_from_decay_in_every_version(schedule: str, optimizer: str) -> None:
+def test_norms_and_biases_skip_weight_decay_in_every_weight_version(schedule: str, optimizer: str) -> None:
     options = StageOptions(decay_norm_and_bias=False)
     job = mlp_job(3, schedule, optimizer=optimizer, options=options)
     _, state, _ = trained(job)
@@ -263,7 +265,7 @@ def test_recomputation_counts_deferred_statistics_once() -> None:
 
 @pytest.fixture
 def compiler() -> Any:
-    """Compiled code and counters start afresh."""
+    """Reset Dynamo's cache and counters, and yield the counters."""
     torch._dynamo.reset()
     counters.clear()
     yield counters
@@ -277,15 +279,15 @@ def test_compiled_stages_swap_weights_without_compiling_again(schedule: str, com
     executors, state, _ = trained(job)
     assert_equal(state, trained(replace(job, options=StageOptions()))[1], tolerance=1e-5)
     assert [e.stage.weights.versions for e in executors] == ([3, 2, 1] if schedule == "pipedream" else [1, 1, 1])
-    assert compiler["stats"]["unique_graphs"] == 3  # 12 -> 16 and 16 -> 16 numbers, and the head
+    assert compiler["stats"]["unique_graphs"] == 3  # the 12 -> 16 layer, the 16 -> 16 layers, and the head
     assert not compiler["graph_break"]
 
 
 @thorough
-def test_deferred_batchnorm_is_compiled_once_and_whole(compiler: Any) -> None:
+def test_deferred_batchnorm_compiles_once_without_graph_breaks(compiler: Any) -> None:
     options = {"deferred_batchnorm": True, "channels_last": True}
     job = resnet_job(1, "gpipe", compile=True, compile_backend="aot_eager", **options)
     _, state, _ = trained(job)
-    assert_equal(state, of_the_model(trained(resnet_job(1, "gpipe", **options))[1]), tolerance=2e-3)
+    assert_equal(state, model_tensors(trained(resnet_job(1, "gpipe", **options))[1]), tolerance=2e-3)
     assert compiler["stats"]["unique_graphs"] == 9  # the stem, a head, and 7 kinds of blocks
     assert not compiler["graph_break"]

@@ -1,4 +1,4 @@
-"""Whatever a block draws is its own: found by watching, repeated by recomputation, and in nobody's way."""
+"""Per-block RNG: blocks that draw random numbers are detected, seeded for recomputation, and hold the RNG lock."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ CPU = torch.device("cpu")
 LARGE = 50.0
 
 
-class Functional(nn.Module):
-    """Dropout that no module tells of."""
+class FunctionalDropout(nn.Module):
+    """Functional dropout, which inspecting the modules does not reveal."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -35,8 +35,8 @@ class Functional(nn.Module):
         return functional.dropout(torch.tanh(self.linear(x)), 0.4, training=self.training)
 
 
-class Deep(nn.Module):
-    """A residual branch that is left out now and then."""
+class StochasticDepthBlock(nn.Module):
+    """A residual branch with stochastic depth."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -46,8 +46,8 @@ class Deep(nn.Module):
         return x + self.depth(torch.tanh(self.linear(x)))
 
 
-class Skipped(nn.Module):
-    """A layer that is skipped by a number of the host, as transformers does."""
+class LayerDrop(nn.Module):
+    """A layer that is skipped depending on a CPU random number, like LayerDrop in transformers."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -57,8 +57,8 @@ class Skipped(nn.Module):
         return x + torch.tanh(self.linear(x)) * float(not self.training or torch.rand([]) > 0.5)
 
 
-class Late(nn.Module):
-    """Drops from large inputs only, which come when the others have been found out."""
+class LateDropout(nn.Module):
+    """Applies dropout only to large inputs, which arrive after the detection phase."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -69,7 +69,7 @@ class Late(nn.Module):
         return functional.dropout(torch.tanh(self.linear(x)), 0.4, training=dropping)
 
 
-class Quiet(nn.Module):
+class Deterministic(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.linear = nn.Linear(12, 12)
@@ -79,13 +79,14 @@ class Quiet(nn.Module):
 
 
 KINDS: dict[str, Callable[[], nn.Module]] = {
-    "functional": Functional, "deep": Deep, "skipped": Skipped, "late": Late, "quiet": Quiet
+    "functional": FunctionalDropout, "deep": StochasticDepthBlock, "skipped": LayerDrop,
+    "late": LateDropout, "quiet": Deterministic,
 }  # fmt: skip
 
 
 def model_of(kind: str) -> LayeredModel:
-    """A block of that kind and a quiet one, twice, and a head."""
-    bodies = [KINDS[kind], Quiet, KINDS[kind], Quiet]
+    """Return a model with two pairs of a `kind` block and a deterministic one, and a head."""
+    bodies = [KINDS[kind], Deterministic, KINDS[kind], Deterministic]
     blocks = [Block(f"b{n}", f"b{n}.", build) for n, build in enumerate(bodies)]
     blocks.append(Block("head", "head.", lambda: nn.Sequential(OrderedDict(linear=nn.Linear(12, 5)))))
     return LayeredModel(kind, tuple(blocks), 0, 1, lambda batch: classification_batch(0, size=batch)[0])
@@ -93,7 +94,7 @@ def model_of(kind: str) -> LayeredModel:
 
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
 @pytest.mark.parametrize("kind", ["functional", "deep", "skipped"])
-def test_recomputed_and_cut_models_draw_what_the_unsplit_one_draws(kind: str, schedule: str) -> None:
+def test_random_numbers_do_not_depend_on_recomputation_or_partition(kind: str, schedule: str) -> None:
     model = model_of(kind)
     expected = None
     for stages, recompute in ((1, False), (1, True), (3, False), (3, True)):
@@ -107,7 +108,7 @@ def test_recomputed_and_cut_models_draw_what_the_unsplit_one_draws(kind: str, sc
     assert not torch.equal(expected["model.head.linear.weight"], Unsplit(still).train()["model.head.linear.weight"])
 
 
-def test_a_block_that_begins_to_draw_late_is_recomputed_with_the_same_numbers() -> None:
+def test_block_that_starts_using_the_rng_late_is_recomputed_identically() -> None:
     def batch(microbatch: int) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
         (x,), targets = classification_batch(microbatch)
         return (x if microbatch < 2 * WATCHED else x.sign() * 2 * LARGE,), targets
@@ -124,7 +125,7 @@ def test_a_block_that_begins_to_draw_late_is_recomputed_with_the_same_numbers() 
     assert_equal(states[1], states[0], tolerance=0)
 
 
-# --- which parts draw
+# --- detection of RNG use
 
 
 def run(
@@ -134,14 +135,14 @@ def run(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_block_that_draws_is_found_by_what_it_does(kind: str) -> None:
+def test_rng_use_is_detected_by_running_the_block(kind: str) -> None:
     draws = SeededCaller(generators_of(CPU))
     run(draws, 3, KINDS[kind]().train(), torch.ones(2, 12))
     assert draws.drawing == (set() if kind in ("quiet", "late") else {3})
 
 
 @pytest.mark.parametrize("dropout", [True, False])
-def test_all_blocks_of_a_bert_but_the_head_draw_unless_dropout_is_off(dropout: bool) -> None:
+def test_bert_blocks_except_the_head_use_the_rng_only_with_dropout(dropout: bool) -> None:
     model = tiny() if dropout else tiny(NO_DROPOUT)
     draws, tensors = SeededCaller(generators_of(CPU)), model.sample(2)
     for index, block in enumerate(build_blocks(model, 0, 4, 0)):
@@ -150,7 +151,7 @@ def test_all_blocks_of_a_bert_but_the_head_draw_unless_dropout_is_off(dropout: b
     assert draws.drawing == ({0, 1, 2} if dropout else set())
 
 
-def test_an_mlp_draws_where_it_drops() -> None:
+def test_mlp_blocks_use_the_rng_only_with_dropout() -> None:
     for dropout, drawing in ((0.1, {0, 1}), (0.0, set())):
         model = make_model("mlp", inputs=4, width=4, depth=3, num_classes=4, dropout=dropout)
         draws, x = SeededCaller(generators_of(CPU)), torch.ones(2, 4)
@@ -160,7 +161,7 @@ def test_an_mlp_draws_where_it_drops() -> None:
 
 
 class Philox:
-    """A GPU's generator as the host sees it: a seed and how much was drawn."""
+    """A fake CUDA generator, whose state is a seed and an offset."""
 
     def __init__(self) -> None:
         self.seed = self.offset = 0
@@ -185,19 +186,19 @@ def test_on_a_gpu_both_generators_are_seeded_and_watched() -> None:
     assert draws.drawing == {0, 1}
 
 
-def test_only_who_draws_has_the_generators_for_itself() -> None:
+def test_only_blocks_that_use_the_rng_take_the_generator_lock() -> None:
     draws = SeededCaller(generators_of(CPU))
     assert run(draws, 0, GENERATOR_LOCK.locked, times=WATCHED + 2) == [True] * WATCHED + [False] * 2
     noisy = run(draws, 1, lambda: (torch.rand(1), GENERATOR_LOCK.locked()), times=WATCHED + 2)
     assert all(locked for _, locked in noisy)
     assert len({float(number) for number, _ in noisy}) == WATCHED + 2
-    with GENERATOR_LOCK:  # somebody draws: who does not is not held up, and does not disturb it
+    with GENERATOR_LOCK:  # a deterministic block neither waits for the lock nor touches the RNG
         before = torch.get_rng_state()
         assert draws.call(0, 99, lambda: "done") == "done"
         assert torch.equal(torch.get_rng_state(), before)
 
 
-def test_quiet_stages_that_are_threads_compute_side_by_side() -> None:
+def test_deterministic_stages_in_threads_run_concurrently() -> None:
     meeting = threading.Barrier(2, timeout=20)
     met = []
 

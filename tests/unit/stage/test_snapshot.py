@@ -1,4 +1,4 @@
-"""A joiner's copy of a stage that trains on meanwhile: every statistic in it is of whole forwards."""
+"""Snapshots of a stage that keeps training, as taken for a joining replica: buffers reflect whole forwards only."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from torch import Tensor, nn
 
 from pipeline.stage.stage import BlockModule, Chunk, Stage, StageOptions
 
-OVERTAKE_S = 0.3  # for a copy that would not wait
+OVERTAKE_S = 0.3  # time for a snapshot that fails to wait to finish first
 SOON_S = 20.0
 
 
 class Counted(nn.Module):
-    """Counts its forwards twice, before and after something happens."""
+    """Counts its forwards in two buffers, before and after calling `between`."""
 
     before: Tensor
     after: Tensor
@@ -45,8 +45,8 @@ def stage_of(module: nn.Module, **options: bool) -> Stage:
     )
 
 
-def copied_meanwhile(module: Counted, stage: Stage, act: Callable[[], object]) -> dict[str, Tensor]:
-    """The copy of a thread that asks in the middle of what `act` makes the module do."""
+def concurrent_snapshot(module: Counted, stage: Stage, act: Callable[[], object]) -> dict[str, Tensor]:
+    """Return a snapshot that another thread requests in the middle of the forward that `act` causes."""
     copy: list[Future[dict[str, Tensor]]] = []
     copied = threading.Event()
 
@@ -66,31 +66,31 @@ def copied_meanwhile(module: Counted, stage: Stage, act: Callable[[], object]) -
         return copy[0].result(SOON_S)
 
 
-def test_a_copy_waits_for_the_end_of_a_forward() -> None:
+def test_snapshot_waits_for_the_running_forward() -> None:
     module = Counted()
     stage = stage_of(module)
     stage.forward(0, (torch.ones(1),))
-    copy = copied_meanwhile(module, stage, lambda: stage.forward(1, (torch.ones(1),)))
+    copy = concurrent_snapshot(module, stage, lambda: stage.forward(1, (torch.ones(1),)))
     assert copy["model.block.before"] == copy["model.block.after"] == 2
     assert copy.keys() == stage.model_state().keys()
 
 
-def test_a_copy_does_not_see_the_statistics_of_a_recomputation() -> None:
+def test_snapshot_does_not_see_buffer_updates_of_a_recomputation() -> None:
     module = Counted()
     stage = stage_of(module, recompute=True)
     stage.forward(0, (torch.ones(1),))
-    copy = copied_meanwhile(module, stage, lambda: stage.backward(0, (torch.ones(1),)))
+    copy = concurrent_snapshot(module, stage, lambda: stage.backward(0, (torch.ones(1),)))
     assert copy["model.block.before"] == copy["model.block.after"] == 1
 
 
-def test_a_forward_waits_for_the_copy_of_the_statistics_only() -> None:
+def test_forward_is_blocked_only_while_buffers_are_copied() -> None:
     module = Counted()
     stage = stage_of(module)
     live = stage.model_state()
     forwards: list[int] = []
 
     class Slow(dict[str, Tensor]):
-        """A state whose weight takes as long as a whole forward to be read."""
+        """A state dict that runs a whole forward while its weight is being read."""
 
         def items(self):  # type: ignore[no-untyped-def]
             for name, tensor in super().items():
@@ -106,7 +106,7 @@ def test_a_forward_waits_for_the_copy_of_the_statistics_only() -> None:
     assert module.before == 1
 
 
-def test_what_was_copied_does_not_change_with_the_stage() -> None:
+def test_snapshot_does_not_alias_the_stage() -> None:
     stage = stage_of(nn.BatchNorm2d(2))
     copy = stage.snapshot(stage.model_state())
     assert copy["model.block.num_batches_tracked"] == 0 and copy["model.block.num_batches_tracked"].shape == ()

@@ -1,4 +1,4 @@
-"""Models as users write them train to the weights of a plain PyTorch loop, wherever they are cut."""
+"""User-written models train to the weights of a plain PyTorch loop, under any partition."""
 
 from __future__ import annotations
 
@@ -234,7 +234,7 @@ def model_of(name, *, width=12, **options):
 
 
 def plain_loop(name, batches=5):
-    """Trains what the user's function returns, with nothing of the product's."""
+    """Train the model that the user's function returns with plain PyTorch; return its state dict."""
     torch.manual_seed(SEED)
     net = runpy.run_path("mine.py")[name]().train()
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9, weight_decay=1e-3)
@@ -250,7 +250,7 @@ def plain_loop(name, batches=5):
 
 
 def train(model, counts, schedule="gpipe", **more):
-    """The weights under all their names, and the transports."""
+    """Train in a pipeline; return the weights under all their tied names, and the transports."""
     job = Job(model=with_all_ties(model), counts=counts, schedule=schedule, **{"batches": 5, "seed": SEED, **more})
     transports = local_transports(job.workers, laps=job.stages_per_worker, timeout_s=20)
     _, state = run_threads(job, transports)
@@ -279,7 +279,7 @@ def test_a_model_trains_as_in_a_plain_loop(name, cut):
 
 
 @pytest.mark.parametrize("name", ["as_list", "as_functions"])
-def test_sharing_is_found_in_lists(name):
+def test_shared_parameters_are_found_in_lists_of_modules_and_factories(name):
     weights, _ = train(model_of(name), (2, 2, 3))
     assert_equal(weights, plain_loop("three_users"), tolerance=1e-5)
 
@@ -306,7 +306,7 @@ def test_programs_finish_with_a_link_between_any_two_workers(schedule):
     validate(SCHEDULES[schedule], shape, 60)
 
 
-def test_a_declared_owner_may_come_last_and_gives_name_and_initial_value():
+def test_declared_tie_owner_may_come_last_and_sets_name_and_initial_value():
     model = model_of("owned_by_the_last")
     whole = build_whole(model, SEED)
     assert whole.links[1].weight is whole.links[2].weight is whole.links[3].weight
@@ -318,7 +318,7 @@ def test_a_declared_owner_may_come_last_and_gives_name_and_initial_value():
     assert train(model, (2, 1, 2), "pipedream")[0]["1.weight"].isfinite().all()
 
 
-def test_a_frozen_tied_weight_does_not_travel_but_is_given_to_a_joiner():
+def test_frozen_tied_weight_is_not_sent_but_is_copied_to_a_joiner():
     _, transports = train(model_of("frozen"), (2, 5))
     assert [each.bytes_sent for each in transports] == [5 * 6 * 8 * 4] * 2  # activations and their gradients alone
     stage = make_stage(model_of("frozen"), (2, 5), 1, make_optimizer("sgd", learning_rate=1), seed=SEED, criterion=None)
@@ -332,7 +332,7 @@ def test_checkpoint_inside_a_block_recomputes_with_the_weights_of_its_forward(re
     assert_equal(weights, expected, tolerance=1e-6)
 
 
-def test_a_tuple_is_spread_where_the_forward_takes_several_or_asks_for_a_tensor():
+def test_tuple_is_unpacked_if_the_forward_takes_several_arguments_or_a_tensor():
     model = model_of("spread")
     assert_equal(train(model, one_block_each(model))[0], train(model, (6,))[0], tolerance=1e-6)
 
@@ -344,7 +344,7 @@ def test_fused_sgd_takes_a_first_gradient_in_a_later_update(name, monkeypatch):
     assert_equal(train(model_of(name), (3,))[0], plain_loop(name), tolerance=1e-5)
 
 
-def test_a_parameter_that_a_forward_moves_is_still_what_replicas_exchange():
+def test_parameter_rebound_in_a_forward_stays_in_the_flat_vector():
     sgd = make_optimizer("sgd", learning_rate=1)
     stage = make_stage(model_of("max_norm"), (3,), 0, sgd, seed=SEED, criterion=None)
     stage.backward(0, tuple(map(torch.ones_like, stage.forward(0, (torch.ones(2, 12),)))))
@@ -353,7 +353,7 @@ def test_a_parameter_that_a_forward_moves_is_still_what_replicas_exchange():
     assert torch.equal(vector.parameters(vector.read())["1.weight"], stage.modules[1][1].weight)
 
 
-def test_momenta_that_replicas_average_have_one_layout_whatever_was_used():
+def test_optimiser_tensors_have_a_fixed_layout_despite_unused_parameters():
     stage = make_stage(model_of("late"), (3,), 0, make_optimizer("adamw", learning_rate=1), seed=SEED, criterion=None)
     stage.backward(0, tuple(map(torch.ones_like, stage.forward(0, (torch.ones(2, 12),)))))
     stage.update(0.1)
@@ -370,14 +370,14 @@ def inspect_and_measure(model):
 
 
 @pytest.mark.parametrize("name", ["in_place", "nests", "late", "in_eval_mode", "closure", "three_users"])
-def test_measuring_leaves_no_trace_in_the_training(name):
+def test_profiling_does_not_affect_training(name):
     model = model_of(name)
     inspect_and_measure(model)
     assert_equal(train(model, one_block_each(model))[0], plain_loop(name), tolerance=1e-5)
 
 
 @pytest.mark.parametrize("name", ["numbers", "numbers_in_blocks", "cached"])
-def test_what_builds_in_pytorch_builds_here_and_alike_on_all_ranks(name):
+def test_models_with_side_effects_at_construction_build_identically_on_all_ranks(name):
     measured = model_of(name)
     inspect_and_measure(measured)
     assert_equal(
@@ -431,7 +431,7 @@ def test_replicas_that_are_threads_get_modules_of_their_own(tmp_path):
         ("shared_norm", "blocks 1 and 2 share a BatchNorm1d"),
     ],
 )
-def test_what_cannot_be_cut_is_refused(name, expected):
+def test_models_that_cannot_be_partitioned_are_rejected(name, expected):
     with pytest.raises(UserError, match=expected):
         ties_of(model := model_of(name), one_block_each(model))
 
@@ -443,12 +443,12 @@ def test_what_cannot_be_cut_is_refused(name, expected):
         ("thawed_by_another", (3,), "1.weight was frozen when training began"),
     ],
 )
-def test_what_cannot_be_trained_stops_the_run(name, counts, expected):
+def test_untrainable_parameter_use_raises_user_error(name, counts, expected):
     with pytest.raises(UserError, match=expected):
         train(model_of(name), counts)
 
 
-def test_an_object_that_cannot_cross_a_cut_is_named():
+def test_unsendable_output_at_a_stage_boundary_is_named():
     stage = make_stage(model_of("an_object"), (2, 2), 0, make_optimizer("sgd", learning_rate=1), seed=0, criterion=None)
     with pytest.raises(UserError, match="block 1 returns a set"):
         stage.forward(0, (torch.ones(2, 12),))

@@ -1,4 +1,4 @@
-"""Memory of received tensors: never handed out while anybody refers to it, and handed out again afterwards."""
+"""Receive buffers are reused, but never while anything refers to their memory."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ Make = Callable[[Layout], ReceiveSlot]
 
 @pytest.fixture(params=KINDS, ids=lambda kind: kind.__name__)
 def kind(request: pytest.FixtureRequest) -> Make:
-    """Both kinds of slot keep the same promises."""
+    """Each slot type; both must meet the same contract."""
     return request.param
 
 
-def place(tensor: Tensor) -> int:
+def address(tensor: Tensor) -> int:
     return tensor.untyped_storage().data_ptr()
 
 
-def test_memory_is_used_again_once_its_tensor_is_gone(kind: Make) -> None:
+def test_buffer_is_reused_after_its_tensor_is_freed(kind: Make) -> None:
     ring = SlotRing(LAYOUT, make=kind)
     first = ring.take().fresh()
-    where = place(first)
-    assert place(ring.take().fresh()) != where
+    where = address(first)
+    assert address(ring.take().fresh()) != where
     del first
-    assert {place(ring.take().fresh()) for _ in range(4)} >= {where}
+    assert {address(ring.take().fresh()) for _ in range(4)} >= {where}
     assert len(ring) == 2
 
 
@@ -80,19 +80,19 @@ HOLDERS: dict[str, Callable[[Tensor], Any]] = {
 
 
 @pytest.mark.parametrize("holder", HOLDERS)
-def test_memory_is_not_used_again_while_somebody_holds(kind: Make, holder: str) -> None:
+def test_buffer_is_not_reused_while_referenced(kind: Make, holder: str) -> None:
     ring = SlotRing(LAYOUT, make=kind)
     slot = ring.take()
-    where = place(slot.tensor)
+    where = address(slot.tensor)
     held = HOLDERS[holder](slot.fresh())
     assert not slot.idle
-    assert all(place(ring.take().fresh()) != where for _ in range(3))
+    assert all(address(ring.take().fresh()) != where for _ in range(3))
     del held
     gc.collect()
     assert slot.idle
 
 
-def test_a_backward_lets_go_of_what_it_saved(kind: Make) -> None:
+def test_backward_releases_the_buffer_that_autograd_saved(kind: Make) -> None:
     slot = SlotRing(LAYOUT, make=kind).take()
     loss = saved_by_autograd(slot.fresh())
     assert not slot.idle
@@ -100,8 +100,8 @@ def test_a_backward_lets_go_of_what_it_saved(kind: Make) -> None:
     assert slot.idle
 
 
-def test_gradients_through_memory_used_again_are_right(kind: Make) -> None:
-    """Three forwards before their backwards, over and over, as under 1F1B."""
+def test_gradients_are_correct_with_reused_buffers(kind: Make) -> None:
+    """Three micro-batches are in flight at a time, as under 1F1B."""
     ring = SlotRing(LAYOUT, make=kind)
     weight = torch.randn(8, 8, requires_grad=True)
     alive: list[tuple[Tensor, Tensor]] = []
@@ -120,30 +120,30 @@ def test_gradients_through_memory_used_again_are_right(kind: Make) -> None:
     assert len(ring) <= 4
 
 
-def test_a_ring_gives_up_its_oldest_slot_when_everything_is_kept(kind: Make) -> None:
+def test_full_ring_evicts_its_oldest_slot(kind: Make) -> None:
     made: list[ReceiveSlot] = []
     given_up: list[ReceiveSlot] = []
     ring = SlotRing(LAYOUT, make=kind, prepare=made.append, discard=given_up.append)
     kept = [ring.take().fresh() for _ in range(MAX_SLOTS + 5)]
-    assert len({place(tensor) for tensor in kept}) == MAX_SLOTS + 5
+    assert len({address(tensor) for tensor in kept}) == MAX_SLOTS + 5
     assert len(ring) == MAX_SLOTS and given_up == made[:5]
     ring.clear()
     assert len(ring) == 0 and len(given_up) == len(made)
 
 
-def test_a_tensor_without_elements_has_a_slot_too(kind: Make) -> None:
+def test_empty_tensor_gets_a_slot(kind: Make) -> None:
     slot = SlotRing(Layout(torch.int64, torch.Size([0, 3]), (3, 1)), make=kind).take()
     assert slot.fresh().shape == (0, 3) and slot.flat.shape == (0,)
 
 
-def test_groups_of_every_size_do_not_each_keep_a_vector() -> None:
-    """Under partial reduce a replica kept the thirds, the quarters, the fifths ... that it had ever received."""
+def test_pool_memory_stays_bounded_across_group_sizes() -> None:
+    """Under partial reduce every group size has a different chunk size; the pool must not keep buffers for all."""
     memory, whole = BufferPool(), 840 << 16
     handed = {}
     for members in range(2, 9):
-        came = [memory.take(whole if members == 2 else whole // members) for _ in range(members - 1)]
-        handed |= {weakref.ref(each.untyped_storage()): each.nbytes for each in (*came, memory.take(whole))}
-        del came
+        received = [memory.take(whole if members == 2 else whole // members) for _ in range(members - 1)]
+        handed |= {weakref.ref(each.untyped_storage()): each.nbytes for each in (*received, memory.take(whole))}
+        del received
     assert sum(nbytes for storage, nbytes in handed.items() if storage() is not None) <= 3.3 * whole
     memory.clear()
     assert all(storage() is None for storage in handed)

@@ -1,5 +1,4 @@
-"""One contract for every transport, over threads, a real MPI world and a real Gloo world; what it says is in
-transport_worker.py.
+"""One contract for every transport, run over threads, MPI and Gloo; the scenarios are in helpers/transport_worker.py.
 
 `NcclTransport` runs here over Gloo groups; its streams, and the pinned copies of `StagedTransport`, are tested on the
 simulated GPU.
@@ -38,11 +37,11 @@ from pipeline.transport.protocol import (
 from tests.helpers.transport_worker import HOSTS, OF_ONE_BACKEND, STAGES, TOGETHER, World, run_scenarios
 
 ROOT = Path(__file__).resolve().parents[3]
-LIMIT_S = 200  # for a world that should take ten; the machine may be busy
+LIMIT_S = 200  # a world takes about 10 s, but the machine may be loaded
 
 
 def run_world(backend: str, folder: Path, *names: str) -> tuple[int, str]:
-    """Runs scenarios in processes of their own: (exit status of the world, what it printed)."""
+    """Run scenarios with one process per stage; return the exit status and the output."""
     environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     if backend == "mpi":
         return _run_mpi(folder, names, environment)
@@ -58,7 +57,7 @@ def run_world(backend: str, folder: Path, *names: str) -> tuple[int, str]:
 
 
 def _wait(workers: list[subprocess.Popen[bytes]]) -> list[int]:
-    """Exit statuses; kills everybody else soon after the first failure, and at the deadline."""
+    """Return the exit statuses; kill the remaining workers soon after the first failure, or at the deadline."""
     deadline = time.monotonic() + LIMIT_S
     while any(worker.poll() is None for worker in workers) and time.monotonic() < deadline:
         if any(worker.poll() for worker in workers):
@@ -90,7 +89,7 @@ def _run_mpi(folder: Path, names: tuple[str, ...], environment: dict[str, str]) 
 
 
 def run_threads(backend: str) -> list[dict[str, str]]:
-    """Runs all scenarios with stages as threads of this process."""
+    """Run all scenarios with the stages as threads of this process."""
     barrier, shared = threading.Barrier(STAGES), {}
     results: list[dict[str, str]] = [{} for _ in range(STAGES)]
 
@@ -122,7 +121,7 @@ def read_results(path: Path) -> dict[str, str]:
 
 @pytest.fixture(scope="module")
 def outcomes(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    """backend -> what every stage says of every scenario; each world is started once."""
+    """A function from a backend to each stage's scenario results; each world is started once."""
     known: dict[str, list[dict[str, str]]] = {}
 
     def outcome(backend: str) -> list[dict[str, str]]:
@@ -164,7 +163,7 @@ def test_contract_of_one_backend(outcomes: Any, scenario: str) -> None:
 
 
 @pytest.mark.integration
-def test_a_killed_peer_is_missed_at_once_over_gloo(tmp_path: Path) -> None:
+def test_killed_peer_is_detected_immediately_over_gloo(tmp_path: Path) -> None:
     run_world("gloo", tmp_path, "a_killed_peer_is_missed")
     assert json.loads((tmp_path / "0.json").read_text()) == {"a_killed_peer_is_missed": "passed"}
 
@@ -185,7 +184,7 @@ def test_importing_the_package_loads_no_mpi() -> None:
 # --- layouts and messages
 
 
-def test_layouts_survive_their_description() -> None:
+def test_layout_encoding_round_trips() -> None:
     tensors = [
         torch.empty(()),
         torch.empty(0, 3, dtype=torch.bfloat16),
@@ -196,23 +195,23 @@ def test_layouts_survive_their_description() -> None:
     assert decode_layouts(encode_layouts(())) == ()
 
 
-def test_a_dtype_that_does_not_travel_is_named() -> None:
+def test_unsupported_dtype_is_named_in_the_error() -> None:
     with pytest.raises(ValueError, match=r"complex64 .* cannot be sent"):
         encode_layouts((Layout(torch.complex64, torch.Size([2]), (1,)),))
 
 
-def test_dense_tensors_are_sent_as_they_lie() -> None:
+def test_dense_copies_only_non_dense_tensors() -> None:
     plain, last = torch.empty(2, 3, 4, 4), torch.empty(2, 3, 4, 4).to(memory_format=torch.channels_last)
     assert dense(plain) is plain and dense(last) is last
     assert dense(plain[:, :2]).is_contiguous()
     assert dense(torch.zeros(()).expand(5)).stride() == (1,)
 
 
-def test_a_message_without_hosts_still_names_the_stage() -> None:
+def test_timeout_message_names_the_stage_without_hosts() -> None:
     assert str(WorkerId(1).lost(0, "A", 3, 5.0)) == "stage 1 of pipeline 0 waited 5 s for activation 3 from stage 0"
 
 
-# --- which transport
+# --- backend selection
 
 
 @pytest.mark.parametrize(
@@ -228,7 +227,9 @@ def test_a_message_without_hosts_still_names_the_stage() -> None:
         ("nccl", "cuda", False, True, "nccl"),
     ],
 )
-def test_auto_takes_the_fastest_that_works(backend: str, device: str, mpi: bool, uses_nccl: bool, chosen: str) -> None:
+def test_auto_selects_the_fastest_available_backend(
+    backend: str, device: str, mpi: bool, uses_nccl: bool, chosen: str
+) -> None:
     assert resolve_backend(backend, fake_world(device, mpi=mpi, uses_nccl=uses_nccl)) == chosen
 
 
@@ -249,11 +250,11 @@ def fake_world(device: str, *, mpi: bool, uses_nccl: bool) -> Any:
     return SimpleNamespace(device=torch.device(device), mpi=mpi, uses_nccl=uses_nccl)
 
 
-# --- copies from a GPU, as far as the host sees them
+# --- host staging of device tensors
 
 
-class Done:
-    """A copy's event that says when it is asked."""
+class FakeEvent:
+    """A fake CUDA event whose completion the test controls."""
 
     def __init__(self) -> None:
         self.copied = False
@@ -265,21 +266,21 @@ class Done:
         self.copied = True
 
 
-class Slow(StagedTransport):
-    """Whose copies are over when an event in `events` says so."""
+class ManualStagedTransport(StagedTransport):
+    """A staged transport whose device-to-host copies finish when their entry in `events` does."""
 
     def __init__(self, inner: Any) -> None:
         super().__init__(inner, torch.device("cpu"))
-        self.events: list[Done] = []
+        self.events: list[FakeEvent] = []
 
     def _to_host(self, tensors: Any) -> Any:
-        self.events.append(Done())
+        self.events.append(FakeEvent())
         return tensors, self.events[-1]
 
 
-def test_staged_sends_leave_in_order_once_copied_and_at_the_latest_before_a_wait() -> None:
+def test_staged_sends_go_out_in_order_once_copied_and_before_any_wait() -> None:
     here, there = local_transports(2, timeout_s=5.0)
-    staged = Slow(here)
+    staged = ManualStagedTransport(here)
     for microbatch in range(3):
         staged.send(1, "A", microbatch, (torch.tensor([float(microbatch)]),))
     assert staged.bytes_sent == 0
@@ -295,7 +296,7 @@ def test_staged_sends_leave_in_order_once_copied_and_at_the_latest_before_a_wait
 
 def test_a_staged_send_leaves_when_its_copy_is_done_without_another_call() -> None:
     here, there = local_transports(2, timeout_s=5.0)
-    staged = Slow(here)
+    staged = ManualStagedTransport(here)
     limited = ThrottledTransport(staged, stage=0, limits={(1, 0): 1e9})
     limited.send(1, "A", 0, (torch.ones(2),))
     assert limited.bytes_sent == 0, "it is still being copied"
@@ -304,13 +305,13 @@ def test_a_staged_send_leaves_when_its_copy_is_done_without_another_call() -> No
 
 
 @pytest.mark.parametrize("channel", sorted(HOST_CHANNELS))
-def test_numbers_for_hosts_need_no_device(channel: str) -> None:
+def test_host_channels_bypass_the_device(channel: str) -> None:
     here, there = local_transports(2, timeout_s=5.0)
-    staged = Slow(here)
+    staged = ManualStagedTransport(here)
     limits = {(0, 1): 1e9}
     limited = ThrottledTransport(
         staged, stage=0, limits=limits, device=torch.device("meta")
-    )  # a device without numbers
+    )  # meta tensors hold no data
     limited.send(1, channel, 0, (torch.ones(2),))
     assert not staged.events, "a copy from the device was made and waited for"
     (received,) = ThrottledTransport(there, stage=1, limits=limits).recv(0, channel, 0)
