@@ -1,4 +1,4 @@
-"""From plain text to shards: articles, sentences, vocabulary, pairs, masks, files."""
+"""BERT data preparation from plain text: articles, sentences, vocabulary, sentence pairs, masking and shards."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ TEXT = "the cat dog bird river town was saw left and found small old red near un
 WORDS = TEXT.split()
 
 
-def made_up_text(count: int, seed: int = 0) -> str:
-    """Articles of a few sentences, apart by blank lines."""
+def random_text(count: int, seed: int = 0) -> str:
+    """Generate articles of a few sentences, separated by blank lines."""
     random = Random(seed)
 
     def sentence() -> str:
@@ -48,7 +48,7 @@ def made_up_text(count: int, seed: int = 0) -> str:
 @pytest.fixture
 def text(tmp_path: Path) -> Path:
     path = tmp_path / "wiki.txt"
-    path.write_text(made_up_text(24), encoding="utf-8")
+    path.write_text(random_text(24), encoding="utf-8")
     return path
 
 
@@ -84,7 +84,7 @@ def test_wikitext_articles_begin_at_first_level_headings_and_lose_all_headings()
     ]
 
 
-def test_a_formula_between_equals_signs_is_no_title() -> None:
+def test_formula_between_equals_signs_is_not_a_title() -> None:
     text = " = Filter =\n A fact . The inductance L\n = 1 henry and capacitance C =\n 1 farad .\n = Film =\n Text .\n"
     assert list(articles(io.StringIO(text))) == [["A fact . The inductance L", "1 farad ."], ["Text ."]]
 
@@ -94,7 +94,7 @@ def test_a_title_may_follow_a_list() -> None:
     assert list(articles(io.StringIO(text))) == [["Moves", "Backbreaker"], ["Text ."]]
 
 
-def test_wikiextractor_articles_stand_between_tags_and_lose_the_repeated_title() -> None:
+def test_wikiextractor_articles_are_split_at_doc_tags_without_the_repeated_title() -> None:
     text = """<doc id="1" url="" title="Anarchism">
 Anarchism
 
@@ -112,13 +112,13 @@ Autism is a condition.
     assert list(articles(io.StringIO(text))) == expected
 
 
-def test_other_articles_stand_apart_by_blank_lines() -> None:
+def test_plain_text_articles_are_split_at_blank_lines() -> None:
     text = "\n\nOne is here.\nIt goes on.\n\n\n== Heading ==\nTwo.\n"
     assert list(articles(io.StringIO(text))) == [["One is here.", "It goes on."], ["Two."]]
     assert list(articles(io.StringIO(""))) == []
 
 
-def test_the_articles_of_a_real_file() -> None:
+def test_real_wikitext_file_splits_into_60_articles() -> None:
     with (shared_data("wiki") / "wiki.test.raw").open(encoding="utf-8") as file:
         found = list(articles(file))
     assert len(found) == 60  # of WikiText-2's test split
@@ -148,11 +148,11 @@ def test_the_articles_of_a_real_file() -> None:
         ["iPhones sell. and this is no new one.", "This is."],
     ],
 )
-def test_a_paragraph_is_cut_where_sentences_end(expected: list[str]) -> None:
+def test_paragraph_is_split_at_sentence_boundaries(expected: list[str]) -> None:
     assert sentences(" ".join(expected)) == expected
 
 
-def test_wikitexts_marks_inside_words_are_undone() -> None:
+def test_wikitext_punctuation_escapes_are_undone() -> None:
     assert sentences("A low @-@ pass costs 3 @.@ 5 or 4 @,@ 000 .") == ["A low-pass costs 3.5 or 4,000 ."]
 
 
@@ -165,7 +165,7 @@ def test_sentences_joined_give_the_paragraph_back(paragraph: str) -> None:
 
 
 def test_a_trained_vocabulary_has_the_special_tokens_first_the_size_asked_for_and_no_unknown_words() -> None:
-    lines = made_up_text(30).splitlines()
+    lines = random_text(30).splitlines()
     tokens = train_vocabulary(lines, 80, lowercase=True)
     assert tuple(tokens[:5]) == SPECIAL and len(tokens) == len(set(tokens)) == 80
     tokenizer = tokenizer_for({token: number for number, token in enumerate(tokens)}, lowercase=True)
@@ -186,7 +186,7 @@ print(hashlib.sha256(" ".join(tokens).encode()).hexdigest())
 @pytest.mark.integration
 def test_the_same_text_gives_the_same_vocabulary_in_every_process() -> None:
     endings = ("", "ing", "ly", "er", "est", "\u00e9", "q")
-    words = " ".join(word + ending for word in made_up_text(9).split() for ending in endings)
+    words = " ".join(word + ending for word in random_text(9).split() for ending in endings)
     run = [sys.executable, "-c", TRAIN]
     printed = {
         subprocess.run(run, input=words, cwd=ROOT, capture_output=True, text=True, timeout=100, check=True).stdout
@@ -199,12 +199,12 @@ def test_a_vocabulary_too_small_for_the_alphabet_is_refused() -> None:
     with pytest.raises(
         UserError, match=r"a vocabulary of 20 does not hold the alphabet; give --train-vocab \d+ or more"
     ):
-        train_vocabulary(made_up_text(2).splitlines(), 20, lowercase=True)
+        train_vocabulary(random_text(2).splitlines(), 20, lowercase=True)
     with pytest.raises(UserError, match="no words to train a vocabulary on"):
         train_vocabulary([" ", ""], 1000, lowercase=True)
 
 
-def test_a_large_alphabet_is_kept_as_far_as_the_text_needs_it_and_the_vocabulary_holds_it() -> None:
+def test_large_alphabet_is_limited_by_character_coverage_and_vocabulary_size() -> None:
     characters = [chr(0x4E00 + number) for number in range(3000)]
     text = [" ".join(characters)]
     assert set(characters) <= set(train_vocabulary(text, 8000, lowercase=True, character_coverage=1.0))
@@ -230,7 +230,9 @@ def test_a_line_of_a_vocabulary_does_not_end_at_unicode_separators(ending: str, 
         (None, "not a readable vocabulary"),
     ],
 )
-def test_an_unusable_vocabulary_is_named(content: str | bytes | None, message: str, tmp_path: Path) -> None:
+def test_invalid_vocabulary_is_reported_with_its_path(
+    content: str | bytes | None, message: str, tmp_path: Path
+) -> None:
     path = tmp_path / "v.txt"
     if content is not None:
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
@@ -254,7 +256,7 @@ def numbered_articles(count: int, random: Random) -> list[list[list[int]]]:
 
 
 @given(st.integers(0, 10_000), st.integers(8, 64))
-def test_halves_follow_each_other_or_come_from_another_article(seed: int, length: int) -> None:
+def test_second_segment_follows_the_first_or_comes_from_another_article(seed: int, length: int) -> None:
     random = Random(seed)
     corpus = numbered_articles(4, random)
     for first, second, not_next in sentence_pairs(
@@ -269,7 +271,7 @@ def test_halves_follow_each_other_or_come_from_another_article(seed: int, length
 
 
 @given(st.integers(0, 10_000))
-def test_the_first_halves_and_following_halves_cover_the_article_once_in_order(seed: int) -> None:
+def test_sentence_pairs_cover_the_article_once_in_order(seed: int) -> None:
     random = Random(seed)
     corpus = numbered_articles(3, random)
     used = []
@@ -286,7 +288,9 @@ def test_about_half_of_the_pairs_are_not_next() -> None:
 
 
 @given(st.integers(0, 10_000), st.integers(8, 40), st.integers(1, 9))
-def test_a_sample_fits_its_row_and_restores_the_words(seed: int, length: int, predictions: int) -> None:
+def test_sample_fits_the_sequence_length_and_its_labels_undo_the_masking(
+    seed: int, length: int, predictions: int
+) -> None:
     random = Random(seed)
     corpus = numbered_articles(3, random)
     recipe = SampleConfig(sequence_length=length, max_predictions=predictions)
@@ -302,7 +306,7 @@ def test_a_sample_fits_its_row_and_restores_the_words(seed: int, length: int, pr
 
 
 @given(st.integers(1, 50), st.integers(1, 50), st.integers(2, 60), st.integers(0, 99))
-def test_truncation_takes_from_the_longer_half_and_leaves_both(a: int, b: int, room: int, seed: int) -> None:
+def test_truncation_shortens_the_longer_segment_and_empties_neither(a: int, b: int, room: int, seed: int) -> None:
     first, second = list(range(a)), list(range(100, 100 + b))
     truncate(first, second, room, Random(seed))
     assert len(first) + len(second) == min(a + b, room) and first and second
@@ -397,7 +401,7 @@ def test_nothing_but_shards_and_vocabulary_is_left_behind(text: Path, vocab: Pat
     assert all(name == "vocab.txt" or name.startswith("wikicorpus_en_") for name in digests(tmp_path / "out"))
 
 
-def test_shards_of_a_larger_run_are_not_left_among_the_new_ones(text: Path, vocab: Path, tmp_path: Path) -> None:
+def test_directory_with_extra_shards_from_another_run_is_rejected(text: Path, vocab: Path, tmp_path: Path) -> None:
     prepare([text], tmp_path / "out", JOB, vocab=vocab, console=QUIET)
     with pytest.raises(UserError, match=r"wikicorpus_en_training_2\.hdf5 is from another run"):
         prepare([text], tmp_path / "out", Job(recipe=JOB.recipe, shards=2), vocab=vocab, console=QUIET)
@@ -418,7 +422,7 @@ def test_shards_of_a_larger_run_are_not_left_among_the_new_ones(text: Path, voca
         (["--input", "nowhere.txt"], "--input: no file nowhere.txt"),
     ],
 )
-def test_mistakes_are_one_line_and_exit_2(
+def test_usage_errors_print_one_line_and_exit_2(
     arguments: list[str],
     message: str,
     text: Path,
@@ -431,7 +435,7 @@ def test_mistakes_are_one_line_and_exit_2(
     assert re.fullmatch(f"error: {message}.*", capsys.readouterr().err.splitlines()[-1])
 
 
-def test_text_without_blank_lines_is_told_how_articles_are_told_apart(vocab: Path, tmp_path: Path) -> None:
+def test_too_few_articles_error_explains_the_blank_line_separator(vocab: Path, tmp_path: Path) -> None:
     (tmp_path / "one.txt").write_text("The cat.\nThe dog.\n")
     with pytest.raises(
         UserError, match=r"^1 article cannot fill 1 shard, .*a blank line stands between two articles\)$"
@@ -439,8 +443,8 @@ def test_text_without_blank_lines_is_told_how_articles_are_told_apart(vocab: Pat
         prepare([tmp_path / "one.txt"], tmp_path / "out", Job(recipe=JOB.recipe, shards=1), vocab=vocab, console=QUIET)
 
 
-def test_what_the_text_loses_on_its_way_is_counted_and_told(vocab: Path, tmp_path: Path) -> None:
-    """Of ten words in a sentence one is unknown; sentences of 110 tokens do not fit into a sequence of 48."""
+def test_unknown_and_truncated_tokens_are_counted_and_reported(vocab: Path, tmp_path: Path) -> None:
+    """One word in ten is unknown, and sentences of 110 tokens do not fit into a sequence of 48."""
     long = " ".join([*WORDS[:9], "zebra"] * 11)
     (tmp_path / "text.txt").write_text("\n\n".join([long] * 4))
     job = Job(recipe=JOB.recipe, shards=1, dup_factor=1)
@@ -455,7 +459,7 @@ def test_what_the_text_loses_on_its_way_is_counted_and_told(vocab: Path, tmp_pat
         assert "a vocabulary made for this text" in lines[1]
 
 
-def test_a_full_disk_is_one_line_with_the_room_that_is_left(
+def test_full_disk_gives_a_one_line_error_with_the_free_space(
     text: Path, vocab: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def full(path: Path, content: bytes) -> int:
@@ -480,7 +484,7 @@ def test_the_script_runs_from_anywhere(tmp_path: Path) -> None:
     assert shown.returncode == 0 and "--train-vocab SIZE" in shown.stdout, shown.stderr
 
 
-def test_text_that_is_not_utf8_is_named_with_its_line(vocab: Path, tmp_path: Path) -> None:
+def test_non_utf8_text_is_reported_with_its_line_number(vocab: Path, tmp_path: Path) -> None:
     path = tmp_path / "latin.txt"
     path.write_bytes("Good.\n\nBad: é.\n".encode("latin1"))
     with pytest.raises(UserError, match=f"{path}: line 3 is not UTF-8"):
@@ -489,7 +493,7 @@ def test_text_that_is_not_utf8_is_named_with_its_line(vocab: Path, tmp_path: Pat
 
 
 @pytest.mark.integration
-def test_an_error_in_a_process_is_its_own_line(vocab: Path, tmp_path: Path) -> None:
+def test_user_error_in_a_worker_process_reaches_the_caller(vocab: Path, tmp_path: Path) -> None:
     path = tmp_path / "text.txt"
     path.write_text("\n\n".join(["The cat."] * 2 + ["\u200d"] * 2))  # nothing is left of the last two articles
     job = Job(recipe=JOB.recipe, shards=2)
@@ -500,7 +504,7 @@ def test_an_error_in_a_process_is_its_own_line(vocab: Path, tmp_path: Path) -> N
 
 
 @pytest.mark.integration
-def test_real_text_through_the_command_line(tmp_path: Path) -> None:
+def test_command_line_prepares_real_text_with_the_expected_masking_rate(tmp_path: Path) -> None:
     source = shared_data("wiki") / "wiki.test.raw"
     lines = source.read_text(encoding="utf-8").splitlines(keepends=True)[:400]
     (tmp_path / "part.raw").write_text("".join(lines), encoding="utf-8")

@@ -1,6 +1,6 @@
-"""RecordIO: files byte by byte, who reads which records, what is done to images, and damage told in one line.
+"""RecordIO: the binary format, sharding, image augmentation, im2rec.py and errors for corrupt files.
 
-The bytes, offsets and batches written out here are those of the original's own reader and writer.
+The expected bytes, offsets and batches come from MXNet's own reader and writer.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from pipeline.errors import UserError
 from tests.conftest import ROOT, shared_data
 
 JPEG = bytes.fromhex("ffd8ffd9")
-VECTORS = [  # record -> what the original writer makes of it
+VECTORS = [  # (record, the bytes that MXNet writes for it)
     ("", "0a23d7ce 00000000"),
     ("61", "0a23d7ce 01000000 61000000"),
     ("61626364", "0a23d7ce 04000000 61626364"),
@@ -82,11 +82,11 @@ OFFSETS = [0, 8, 20, 32, 48, 64, 80, 104, 128, 164, 184, 220, 268]
 
 
 @pytest.mark.parametrize(("record", "expected"), VECTORS)
-def test_a_record_stands_in_the_file_as_the_original_writes_it(record: str, expected: str) -> None:
+def test_record_framing_matches_mxnet(record: str, expected: str) -> None:
     assert frame(bytes.fromhex(record)) == bytes.fromhex(expected)
 
 
-def test_a_file_of_all_of_them_is_the_originals(tmp_path: Path) -> None:
+def test_rec_and_idx_files_match_mxnet_byte_for_byte(tmp_path: Path) -> None:
     with RecordWriter(tmp_path / "all") as writer:
         for number, record in enumerate(RECORDS):
             writer.write(number, record)
@@ -96,7 +96,7 @@ def test_a_file_of_all_of_them_is_the_originals(tmp_path: Path) -> None:
 
 
 @given(st.lists(st.sampled_from([MAGIC_BYTES, b"", b"a", b"bcd", b"efgh", MAGIC_BYTES[:3]])))
-def test_what_is_read_is_what_was_written_also_where_it_looks_like_a_head(pieces: list[bytes]) -> None:
+def test_framing_round_trips_records_that_contain_the_magic_number(pieces: list[bytes]) -> None:
     record = b"".join(pieces)
     framed = frame(record)
     assert unframe(framed) == record and len(framed) % 4 == 0
@@ -115,7 +115,7 @@ def test_records_are_found_with_an_index_and_without(indexed: bool, tmp_path: Pa
     assert [records[index] for index in range(len(records))] == [RECORDS[number] for number in (5, 3, 12, 0)] * 2
 
 
-def test_nothing_is_left_of_a_file_that_was_not_finished(tmp_path: Path) -> None:
+def test_interrupted_writer_leaves_no_files(tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt), RecordWriter(tmp_path / "x") as writer:
         writer.write(0, b"a")
         raise KeyboardInterrupt
@@ -128,40 +128,40 @@ def test_an_image_record_keeps_label_number_and_image(label: float | tuple[float
     assert unpack(pack(record)) == record
 
 
-def test_a_list_is_read_as_it_was_written_and_what_is_no_line_of_one_is_said() -> None:
+def test_list_file_round_trips_and_invalid_lines_are_skipped_with_a_warning() -> None:
     images = [ListEntry(4, (3.0,), "ape/1 2.jpg"), ListEntry(0, (1.0, 2.5), "é.png")]
     lines = [list_line(image) for image in images]
     assert lines[0] == "4\t3.000000\tape/1 2.jpg\n"
-    said: list[str] = []
-    assert list(read_list([lines[0], "5\tx.jpg\n", "six\t1\tx.jpg\n", lines[1]], said.append)) == images
-    assert [line.split(":")[0] for line in said] == ["line 2 skipped", "line 3 skipped"]
+    output: list[str] = []
+    assert list(read_list([lines[0], "5\tx.jpg\n", "six\t1\tx.jpg\n", lines[1]], output.append)) == images
+    assert [line.split(":")[0] for line in output] == ["line 2 skipped", "line 3 skipped"]
 
 
-# ---- who reads what ----------------------------------------------------------------------------------------------
+# ---- sharding ----------------------------------------------------------------------------------------------------
 
 TEN = np.array([0, 920, 1820, 2836, 3836, 4804, 5776, 6784, 7720, 8564])
 SIZE = 9512
 
 
 def epochs(batches: RoundBatches, first: int, count: int) -> list[list[str]]:
-    """The batches of some epochs, each as the records in it."""
+    """Return the batches of `count` epochs, each batch as a string of its record numbers."""
     return [
         ["".join(str(first + record) for _, record in batches.keys(batch)) for batch in batches.epoch(epoch)]
         for epoch in range(count)
     ]
 
 
-def test_parts_by_bytes_are_those_of_the_original() -> None:
+def test_part_by_bytes_matches_mxnet() -> None:
     parts = [part_by_bytes(TEN, SIZE, part=part, parts=3) for part in range(3)]
     assert parts == [slice(0, 4), slice(4, 7), slice(7, 10)]
 
 
-def test_parts_by_index_are_those_of_the_original() -> None:
+def test_part_by_index_matches_mxnet() -> None:
     parts = [part_by_index(10, part=part, parts=3) for part in range(3)]
     assert parts == [slice(0, 4), slice(4, 8), slice(8, 10)]
 
 
-def test_epochs_run_into_each_other_as_the_originals_do() -> None:
+def test_batches_wrap_around_epoch_boundaries_as_in_mxnet() -> None:
     assert epochs(RoundBatches(size=10, batch_size=4), 0, 3) == [
         ["0123", "4567", "8901"],
         ["2345", "6789"],
@@ -172,7 +172,7 @@ def test_epochs_run_into_each_other_as_the_originals_do() -> None:
 
 
 @given(st.integers(1, 40), st.integers(1, 8), st.integers(1, 200))
-def test_parts_leave_nothing_out_and_take_nothing_twice(records: int, parts: int, length: int) -> None:
+def test_parts_cover_every_record_exactly_once(records: int, parts: int, length: int) -> None:
     offsets, size = np.arange(records) * 4 * length, records * 4 * length
 
     def taken(cut: Callable[..., slice], *whole: Any) -> list[int]:
@@ -187,7 +187,7 @@ def test_parts_leave_nothing_out_and_take_nothing_twice(records: int, parts: int
     assert taken(part_by_bytes, offsets, size) == taken(part_by_index, records) == list(range(records))
 
 
-def test_a_shuffled_epoch_has_every_record_once_in_an_order_of_its_own() -> None:
+def test_each_shuffled_epoch_is_a_different_permutation() -> None:
     batches = RoundBatches(size=10, batch_size=4, seed=3)
     keys = [key for number in range(5) for key in batches.keys(number)]
     orders = [[record for at, record in keys if at == epoch] for epoch in range(2)]
@@ -200,7 +200,7 @@ def test_a_part_smaller_than_a_batch_is_refused() -> None:
         RoundBatches(size=3, batch_size=4)
 
 
-# ---- what is done to an image ------------------------------------------------------------------------------------
+# ---- augmentation ------------------------------------------------------------------------------------------------
 
 
 def noise(width: int, height: int) -> Image.Image:
@@ -208,39 +208,39 @@ def noise(width: int, height: int) -> Image.Image:
     return Image.fromarray(pixels)
 
 
-def kinds(augmentation: Augmentation) -> list[str]:
+def step_names(augmentation: Augmentation) -> list[str]:
     return [getattr(step, "__name__", type(step).__name__) for step in augmentation.chain().steps]
 
 
-def test_the_steps_stand_in_the_order_of_the_original() -> None:
+def test_augmentation_steps_run_in_mxnet_order() -> None:
     wanted = Augmentation(
         resize=256, max_rotate_angle=10, pad=4, rand_crop=True, brightness=0.1, random_h=36, pca_noise=0.1,
         rand_mirror=True,
     )  # fmt: skip
     before, after = "ShortSide Warp Border", "Jitter to_floats ShiftHls Lighting RandomFlip Standardise"
-    assert " ".join(kinds(wanted)) == f"{before} Crop {after}"
-    assert kinds(Augmentation()) == ["Crop", "to_tensor", "Standardise"]
-    assert kinds(Augmentation(min_crop_size=100, max_crop_size=200))[0] == "SizedCrop"
-    assert kinds(Augmentation(random_resized_crop=True, max_aspect_ratio=0.25))[0] == "ResizedCrop"
+    assert " ".join(step_names(wanted)) == f"{before} Crop {after}"
+    assert step_names(Augmentation()) == ["Crop", "to_tensor", "Standardise"]
+    assert step_names(Augmentation(min_crop_size=100, max_crop_size=200))[0] == "SizedCrop"
+    assert step_names(Augmentation(random_resized_crop=True, max_aspect_ratio=0.25))[0] == "ResizedCrop"
     with pytest.raises(UserError, match="give no other crop"):
         Augmentation(random_resized_crop=True, rand_crop=True)
 
 
-def test_as_it_stands_the_middle_is_cut_out_and_the_mean_taken_away() -> None:
+def test_default_augmentation_is_centre_crop_and_mean_subtraction() -> None:
     image = noise(40, 30)
     made = Augmentation(data_shape=(3, 20, 24)).chain()(image, generator_for(0))
     expected = np.asarray(image)[5:25, 8:32].transpose(2, 0, 1) - np.array(MEAN)[:, None, None]
     np.testing.assert_allclose(made.numpy(), expected, rtol=1e-5, atol=1e-4)
 
 
-def test_the_first_red_pixel_is_the_one_that_the_original_reads() -> None:
+def test_decoded_pixel_value_matches_mxnet() -> None:
     with Image.open(shared_data("cifar10") / "train" / "frog" / "0002.jpg") as frog:
         made = Augmentation(data_shape=(3, 32, 32)).chain()(frog, generator_for(0))
     assert made[0, 0, 0] == pytest.approx(84 - 123.68, abs=1e-4)
 
 
 @pytest.mark.parametrize("size", [(40, 30), (10, 90), (7, 5)])
-def test_whatever_is_asked_for_an_image_has_the_shape_wanted(size: tuple[int, int]) -> None:
+def test_all_augmentations_give_the_requested_shape_and_depend_on_the_seed(size: tuple[int, int]) -> None:
     everything = Augmentation(
         data_shape=(3, 20, 24), max_rotate_angle=10, max_shear_ratio=0.1, max_aspect_ratio=0.25, pad=2, brightness=0.4,
         contrast=0.4, saturation=0.4, random_h=36, random_s=50, random_l=50, pca_noise=0.1, rand_mirror=True,
@@ -269,12 +269,12 @@ def test_a_warp_stretches_by_the_ratio_and_keeps_the_mean_of_both_sides() -> Non
     assert wide == pytest.approx(1.5 * high) and (wide + high) / 2 == pytest.approx(1.2)
 
 
-def test_resizing_takes_the_shorter_side_to_what_was_asked_for() -> None:
+def test_short_side_resizes_the_shorter_side_to_the_target() -> None:
     assert ShortSide(20)(noise(50, 30), generator_for(0)).size == (33, 20)
     assert ShortSide(20)(noise(30, 51), generator_for(0)).size == (20, 34)
 
 
-def test_hue_lightness_and_saturation_are_those_of_the_standard_library_and_can_be_undone() -> None:
+def test_hls_conversion_matches_colorsys_and_round_trips() -> None:
     pixels = to_floats(noise(12, 12), generator_for(0))
     pixels[:, 0, :3] = torch.tensor([0.0, 255.0, 90.0])  # black, white, grey
     hls = to_hls(pixels)
@@ -300,19 +300,19 @@ IM2REC = ROOT / "examples" / "mxnet" / "im2rec.py"
 
 
 def im2rec(*arguments: str | Path, status: int = 0) -> str:
-    """What im2rec.py prints, errors too."""
-    with redirect_stdout(StringIO()) as said, redirect_stderr(said):
-        assert runpy.run_path(str(IM2REC))["main"]([*map(str, arguments)]) == status, said.getvalue()
-    return said.getvalue()
+    """Run im2rec.py and return its stdout and stderr."""
+    with redirect_stdout(StringIO()) as output, redirect_stderr(output):
+        assert runpy.run_path(str(IM2REC))["main"]([*map(str, arguments)]) == status, output.getvalue()
+    return output.getvalue()
 
 
 @pytest.mark.integration
-def test_photographs_give_the_same_samples_from_records_as_from_their_folders(tmp_path: Path) -> None:
-    """The folder is listed and packed as MXNet's users do; two processes make the file that one would make."""
+def test_packed_records_give_the_same_samples_as_image_folders(tmp_path: Path) -> None:
+    """List and pack the directory as MXNet users do; two processes write the same file as one."""
     folder = shared_data("imagenet") / "train"
-    said = im2rec("--list", "--recursive", "--no-shuffle", tmp_path / "photographs", folder).splitlines()
+    output = im2rec("--list", "--recursive", "--no-shuffle", tmp_path / "photographs", folder).splitlines()
     classes = sorted(path.name for path in folder.iterdir())
-    assert said == [f"{name} {label}" for label, name in enumerate(classes)]
+    assert output == [f"{name} {label}" for label, name in enumerate(classes)]
     options = ("--pass-through", "--num-thread", "2", str(tmp_path / "photographs"), str(folder))
     done = subprocess.run(
         [sys.executable, str(IM2REC), *options], capture_output=True, text=True, timeout=100, check=True
@@ -332,7 +332,7 @@ def test_photographs_give_the_same_samples_from_records_as_from_their_folders(tm
     assert (tmp_path / "photographs.rec").read_bytes() == expected
 
 
-def test_lists_are_shuffled_alike_every_time_and_cut_into_shares(tmp_path: Path) -> None:
+def test_im2rec_shuffles_and_splits_lists_and_skips_unreadable_images(tmp_path: Path) -> None:
     for name in ("ape", "bee"):
         (tmp_path / "x" / name).mkdir(parents=True)
         for number in range(10):
@@ -347,23 +347,23 @@ def test_lists_are_shuffled_alike_every_time_and_cut_into_shares(tmp_path: Path)
     numbers = [int(line.split()[0]) for text in texts.values() for line in text.splitlines()]
     assert sorted(numbers) == list(range(20)) and numbers != sorted(numbers)
 
-    said = im2rec("--resize", "20", "--center-crop", tmp_path / "pets", tmp_path / "x")
-    assert "left out: " in said and "bee/3.png: not a readable image" in said
+    output = im2rec("--resize", "20", "--center-crop", tmp_path / "pets", tmp_path / "x")
+    assert "left out: " in output and "bee/3.png: not a readable image" in output
     splits = datasets.load("recordio", data_dir=tmp_path)
     assert splits.val is not None and splits.train.size + splits.val.size in (17, 18)
     assert splits.train.inputs[0][0].shape == (3, 20, 20)
 
 
-def test_im2rec_says_what_it_did_not_find(tmp_path: Path) -> None:
+def test_im2rec_reports_missing_lists_and_images(tmp_path: Path) -> None:
     assert "Did not find and list file with prefix" in im2rec(tmp_path / "x", tmp_path, status=1)
     assert im2rec("--list", tmp_path / "x", tmp_path, status=2).startswith("im2rec.py: error: ")
 
 
-# ---- damage ------------------------------------------------------------------------------------------------------
+# ---- invalid input -----------------------------------------------------------------------------------------------
 
 
 def write(folder: Path, name: str = "train", labels: tuple[float | tuple[float, ...], ...] = (0.0, 1.0, 2.0)) -> Path:
-    """A small file of images, with its index."""
+    """Write a small .rec file of images and its index."""
     with RecordWriter(folder / name) as writer:
         for number, label in enumerate(labels):
             file = BytesIO()
@@ -372,14 +372,14 @@ def write(folder: Path, name: str = "train", labels: tuple[float | tuple[float, 
     return folder / f"{name}.rec"
 
 
-def refused(folder: Path, message: str) -> None:
+def assert_load_fails(folder: Path, message: str) -> None:
     with pytest.raises(UserError, match=message) as caught:
         datasets.load("recordio", data_dir=folder, validation=False)
     assert "\n" not in str(caught.value)
 
 
 @pytest.mark.parametrize("indexed", [True, False])
-def test_a_truncated_file_is_named_wherever_it_ends(indexed: bool, tmp_path: Path) -> None:
+def test_truncated_file_is_reported_wherever_it_ends(indexed: bool, tmp_path: Path) -> None:
     path = write(tmp_path)
     whole, starts = path.read_bytes(), open_records([path]).offsets.tolist()
     if not indexed:
@@ -387,41 +387,41 @@ def test_a_truncated_file_is_named_wherever_it_ends(indexed: bool, tmp_path: Pat
     ends = [starts[1] + 5, starts[2] - 4, len(whole) - 1] + [starts[2]] * indexed  # only an index knows of the last
     for end in ends:
         path.write_bytes(whole[:end])
-        refused(tmp_path, r"train\.rec: truncated: .*; copy it again")
+        assert_load_fails(tmp_path, r"train\.rec: truncated: .*; copy it again")
 
 
-def test_a_foreign_file_is_named(tmp_path: Path) -> None:
+def test_non_recordio_empty_or_missing_file_is_reported(tmp_path: Path) -> None:
     noise(8, 8).save(tmp_path / "train.rec", "PNG")
-    refused(tmp_path, r"train\.rec: not RecordIO: found 89504e47.* at byte 0, .*im2rec\.py")
+    assert_load_fails(tmp_path, r"train\.rec: not RecordIO: found 89504e47.* at byte 0, .*im2rec\.py")
     (tmp_path / "train.rec").write_bytes(b"")
-    refused(tmp_path, r"train\.rec: no record in it")
-    refused(tmp_path / "nothing", "nothing: no such file; give a .rec")
+    assert_load_fails(tmp_path, r"train\.rec: no record in it")
+    assert_load_fails(tmp_path / "nothing", "nothing: no such file; give a .rec")
 
 
-def test_an_index_of_another_file_is_not_believed(tmp_path: Path) -> None:
+def test_mismatched_index_is_ignored_or_rejected(tmp_path: Path) -> None:
     path = write(tmp_path)
     index = path.with_suffix(".idx")
     index.write_text("0\t0\n1\t16\n")
     assert len(open_records([path])) == 3
     first, _, last = open_records([path]).offsets.tolist()
     index.write_text(f"0\t{first}\n2\t{last}\n")  # both ends fit, and a record between them is missing
-    refused(tmp_path, r"train\.rec, record at byte 0: .* several records.*\.idx")
+    assert_load_fails(tmp_path, r"train\.rec, record at byte 0: .* several records.*\.idx")
 
 
-def test_labels_that_are_no_classes_are_named(tmp_path: Path) -> None:
+def test_labels_that_are_not_class_indices_are_rejected(tmp_path: Path) -> None:
     write(tmp_path, labels=(0.0, (1.0,), (2.0, 3.0)))
-    refused(tmp_path, r"train\.rec, record at byte \d+: has 2 labels, expected 1")
+    assert_load_fails(tmp_path, r"train\.rec, record at byte \d+: has 2 labels, expected 1")
     write(tmp_path, labels=(0.0, 1.5))
-    refused(tmp_path, r"label 1.5 is none of the classes 0 to 1")
+    assert_load_fails(tmp_path, r"label 1.5 is none of the classes 0 to 1")
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("workers", [0, 2])
-def test_a_damaged_image_in_a_record_is_one_line_with_its_place(workers: int, tmp_path: Path) -> None:
+def test_corrupt_image_is_reported_with_its_record_offset(workers: int, tmp_path: Path) -> None:
     path = write(tmp_path)
     content = bytearray(path.read_bytes())
     at = open_records([path]).offsets.tolist()[1]
-    content[at + 32 : at + 48] = bytes(16)  # the head of the second picture
+    content[at + 32 : at + 48] = bytes(16)  # the header of the second image
     path.write_bytes(bytes(content))
     train = datasets.load("recordio", data_dir=tmp_path, validation=False).train
     feed = MicrobatchFeed(train.inputs, TrainSampler(size=3, batch_size=3), stop_microbatch=1, workers=workers)
@@ -439,5 +439,5 @@ def test_several_files_are_found_as_mxnet_finds_them(tmp_path: Path) -> None:
         rf"{tmp_path}/a_.*\.rec": ["a_0", "a_1"],
     }
     assert {given: [path.stem for path in find_files(given)] for given in found} == found
-    refused(tmp_path, r"which one is to be trained on, a_0\.rec, a_1\.rec, b\.rec\? Give --data")
+    assert_load_fails(tmp_path, r"which one is to be trained on, a_0\.rec, a_1\.rec, b\.rec\? Give --data")
     assert datasets.load("recordio", data_dir=tmp_path / "b.rec", validation=False).train.size == 3

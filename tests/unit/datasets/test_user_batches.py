@@ -1,4 +1,4 @@
-"""The data of `fit`: collating, counting and streams, and updates that equal those of the whole batch."""
+"""Data passed to `fit`: collation, label counting and streams; updates equal those of the whole batch."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_micro_batches_of_changing_length_give_the_update_of_the_whole_batch(tmp
     assert_equals_plain_sgd(found, model, [padded(rows)] * 2, lambda model, batch: model(**batch).loss)
 
 
-def test_a_micro_batch_with_nothing_to_count_does_not_poison_the_gradients(tmp_path):
+def test_micro_batch_with_zero_count_does_not_corrupt_the_gradients(tmp_path):
     def loss(model, batch):
         return (model(batch["x"]).square().sum(1) * batch["mask"]).sum() / batch["mask"].sum()
 
@@ -142,7 +142,7 @@ def test_the_first_and_the_last_stage_see_the_same_random_masks(seed):
     assert not torch.equal(labels[0], labels[1])
 
 
-def test_counts_from_a_private_generator_are_refused():
+def test_non_deterministic_count_function_is_rejected():
     numbers = count()
     data = prepare_data(net(), (X, Y), count=lambda batch: next(numbers))
     with pytest.raises(UserError, match="another number of counted labels each time"):
@@ -172,7 +172,7 @@ def test_single_samples_may_differ_in_shape():
     assert prepare_data(net(), rows, microbatch_size=1).splits().train.inputs.together([(0, 1)])[0].shape == (1, 4)
 
 
-def test_ranks_compare_the_samples_and_not_their_weights():
+def test_fingerprint_depends_on_the_samples_rather_than_their_loss_weights():
     def of(rows):
         return fingerprint(prepare_data(net(), (rows,), loss=lambda model, batch: None).splits().train)
 
@@ -187,7 +187,7 @@ def test_a_stream_is_read_in_order_in_every_epoch(tmp_path):
     assert stream.starts == 2
 
 
-def test_a_stream_without_a_length_needs_max_steps_and_resumes_where_it_was(tmp_path):
+def test_stream_without_a_length_needs_max_steps_and_resumes_at_its_position(tmp_path):
     with pytest.raises(UserError, match="without a length; give --max-steps"):
         trained(tmp_path, net(), Stream())
     kept = str(tmp_path / "kept")
@@ -196,7 +196,7 @@ def test_a_stream_without_a_length_needs_max_steps_and_resumes_where_it_was(tmp_
     assert_equals_plain_sgd(found, net(), [*zip(X.split(8), Y.split(8), strict=True)] * 2, cross_entropy)
 
 
-def test_a_stream_of_hugging_face_is_shuffled_anew_in_each_pass():
+def test_hugging_face_stream_is_reshuffled_on_each_pass():
     from datasets import Dataset
 
     stream = Dataset.from_dict({"x": list(range(20))}).to_iterable_dataset().shuffle(seed=0, buffer_size=20)
@@ -221,6 +221,6 @@ def test_a_stream_gives_the_same_samples_in_any_order_of_reading(monkeypatch):
         assert other.read(*keys[number]) == in_order[keys[number]]
 
 
-def test_an_iterator_cannot_start_again():
+def test_exhausted_one_shot_iterator_raises():
     with pytest.raises(UserError, match="cannot start again"):
         StreamReader(iter(range(3)), 0).read(0, 3)

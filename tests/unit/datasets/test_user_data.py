@@ -1,4 +1,4 @@
-"""A user's data set: inputs and labels belong together on every rank, and ranks with other data stop the job."""
+"""Custom datasets: inputs and labels match across ranks, and ranks with different data stop the job."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def write(returned, before=""):
 
 
 def load(returned, before="", **options):
-    """Load it as a new process would: with whatever is in the global generators."""
+    """Load the dataset as a new process would, with arbitrary global RNG state."""
     write(returned, before)
     random.seed()
     np.random.seed()
@@ -105,14 +105,14 @@ def seed_all(seed):
     torch.manual_seed(seed)
 
 
-def test_a_random_split_is_that_of_plain_pytorch_under_the_same_seed():
+def test_random_split_matches_plain_pytorch_with_the_same_seed():
     splits = load("random_split(numbered(20), [15, 5])", seed=7)
     torch.manual_seed(7)
     train, val = random_split(range(20), [15, 5])
     assert (values(splits.train.targets), values(splits.val.targets)) == (list(train), list(val))
 
 
-def test_draws_at_the_top_of_the_file_depend_on_the_seed_alone():
+def test_module_level_randomness_depends_only_on_the_seed():
     first, again, other = (
         values(load("TensorDataset(TOP, TOP)", "TOP = drawn()[None]", seed=seed).train.inputs)[0] for seed in (1, 1, 2)
     )
@@ -120,14 +120,14 @@ def test_draws_at_the_top_of_the_file_depend_on_the_seed_alone():
 
 
 @pytest.mark.parametrize("form", NOISY)
-def test_draws_per_sample_depend_on_seed_epoch_and_index_and_not_on_the_rank(form):
+def test_per_sample_randomness_depends_on_seed_epoch_and_index_but_not_on_rank(form):
     first_stage, last_stage, reseeded = (load(NOISY[form], seed=seed) for seed in (3, 3, 4))
     inputs = values(first_stage.train.inputs, epoch=1)
     assert [last_stage.train.targets[1, index][0].tolist() for index in reversed(range(24))] == inputs[::-1]
     assert values(first_stage.val.inputs) == values(last_stage.val.targets)
     others = values(first_stage.train.inputs, 0) + values(reseeded.train.inputs, 1) + values(first_stage.val.inputs)
     numbers = [number for sample in inputs + others for number in sample]
-    assert len(set(numbers)) == len(numbers)  # nor do two generators draw the same
+    assert len(set(numbers)) == len(numbers)  # the three generators also differ from each other
 
 
 def test_loading_and_reading_leave_the_global_generators_alone():
@@ -141,7 +141,7 @@ def test_loading_and_reading_leave_the_global_generators_alone():
 
 @pytest.mark.integration
 @pytest.mark.parametrize("workers", [1, 2])
-def test_loader_processes_read_the_same_samples_though_forked_while_a_stage_holds_the_generators(workers):
+def test_workers_forked_while_the_rng_lock_is_held_read_the_same_samples(workers):
     train, plan = load("Noisy()").train, TrainSampler(size=24, batch_size=8)
     labels = [batch[0].tolist() for _, batch in MicrobatchFeed(train.targets, plan, stop_microbatch=6)]
     feed = MicrobatchFeed(train.inputs, plan, stop_microbatch=6, workers=workers, timeout_s=60)
@@ -150,7 +150,7 @@ def test_loader_processes_read_the_same_samples_though_forked_while_a_stage_hold
     feed.close()
 
 
-def test_threads_that_read_and_stages_that_draw_do_not_disturb_each_other():
+def test_reader_threads_are_unaffected_by_stages_using_the_global_rngs():
     slow = "import time\nclass Slow(Noisy):\n    def __getitem__(self, index):\n        time.sleep(0.001)\n"
     slow += "        return super().__getitem__(index)"
     expected, found, done = values(load("Slow()", slow).train.inputs), [], threading.Event()
@@ -171,7 +171,7 @@ def test_threads_that_read_and_stages_that_draw_do_not_disturb_each_other():
     assert found == [expected] * 3
 
 
-def test_a_process_with_both_ends_reads_a_sample_once_and_keeps_little(monkeypatch):
+def test_inputs_and_targets_share_one_read_through_a_bounded_cache(monkeypatch):
     counted = "class Counted(Noisy):\n    def __getitem__(self, index):\n        super().__getitem__(index)\n"
     train = load("Counted()", counted + "        return torch.tensor(Noisy.reads), 0").train
     before = int(train.inputs[9, 0][0])
@@ -182,7 +182,7 @@ def test_a_process_with_both_ends_reads_a_sample_once_and_keeps_little(monkeypat
     assert [int(train.inputs[index][0]) - before for index in (23, 21, 20)] == [48, 46, 49]
 
 
-def test_a_task_of_a_script_is_seeded_only_if_its_samples_draw():
+def test_with_seeded_samples_wraps_only_datasets_that_use_randomness():
     class Drawn(Column):
         def __getitem__(self, key):
             return (torch.tensor(draws()),)
@@ -195,7 +195,7 @@ def test_a_task_of_a_script_is_seeded_only_if_its_samples_draw():
     assert seeded.val is task.val
 
 
-def test_a_generator_that_cannot_be_seeded_is_refused_for_labels_only():
+def test_unseedable_rng_is_rejected_for_labels_but_allowed_for_inputs():
     private = "class Private(Turned):\n    rng = numpy.random.default_rng()\n    def __getitem__(self, index):\n"
     with pytest.raises(UserError, match="has another label each time it is read"):
         load("Private()", private + "        return torch.zeros(1), self.rng.integers(1000)")
@@ -221,11 +221,11 @@ def test_a_generator_that_cannot_be_seeded_is_refused_for_labels_only():
         ("[((torch.ones(1), torch.ones(1)), (torch.ones(1), torch.ones(1)))] * 2", (2, None), ""),
     ],
 )
-def test_what_torch_makes_of_data_sets_is_accepted_as_it_is(returned, sizes, warning):
-    said = []
-    splits = load(returned, warn=said.append)
+def test_common_torch_dataset_containers_are_accepted(returned, sizes, warning):
+    warnings = []
+    splits = load(returned, warn=warnings.append)
     assert (splits.train.size, splits.val and splits.val.size) == sizes
-    assert len(said) == bool(warning) and warning in "".join(said)
+    assert len(warnings) == bool(warning) and warning in "".join(warnings)
 
 
 @pytest.mark.parametrize(
@@ -236,7 +236,7 @@ def test_what_torch_makes_of_data_sets_is_accepted_as_it_is(returned, sizes, war
         ("torch.utils.data.DataLoader(numbered(8))", "give a data set, or two"),
     ],
 )
-def test_what_is_no_data_set_is_refused(returned, message):
+def test_invalid_dataset_return_value_is_rejected(returned, message):
     with pytest.raises(UserError, match=message):
         load(returned)
 
@@ -250,13 +250,13 @@ def test_what_is_no_data_set_is_refused(returned, message):
         (torch.full((3, 4), 0.25), 4),
     ],
 )
-def test_labels_keep_dtype_and_shape_and_tell_the_number_of_classes(labels, classes):
+def test_labels_keep_dtype_and_shape_and_determine_num_classes(labels, classes):
     train = load(f"TensorDataset(torch.ones(3, 2), torch.tensor({labels.tolist()}, dtype={labels.dtype}))").train
     found = torch.stack([train.targets[index][0] for index in range(3)])
     assert found.dtype == labels.dtype and torch.equal(found, labels) and train.num_classes == classes
 
 
-def test_a_subset_has_the_classes_up_to_its_largest_label_and_is_read_no_further_than_to_the_last_class():
+def test_subset_num_classes_comes_from_its_labels_and_the_scan_stops_at_the_last_class():
     named = "class Named(list): classes = 'abc'\nNAMED = Named([(torch.ones(1), n) for n in (0, 1, 2, 9)])"
     assert load("Subset(NAMED, [0, 1])", named).train.num_classes == 2
     assert load("Subset(ConcatDataset([NAMED]), [0, 2, 3])", named).train.num_classes == 3  # the 9 is not reached
@@ -269,7 +269,7 @@ def labelled(labels):
     return Points(Column(labels), Column(labels), len(labels))
 
 
-def test_a_fingerprint_tells_other_labels_from_rounding():
+def test_fingerprint_detects_different_labels_but_tolerates_rounding():
     classes, fractions = torch.arange(1000) % 4, torch.rand(1000, 3)
     for labels in (classes, classes.float(), fractions):
         mine = fingerprint(labelled(labels))
@@ -299,7 +299,7 @@ def compare(reference, mine):
         check_same_data(task, others)
 
 
-def test_a_difference_is_named_with_both_ranks_and_hosts():
+def test_data_mismatch_error_names_both_ranks_and_hosts():
     task = tiny_task()
     compare(task, tiny_task())
     with pytest.raises(UserError, match=r"rank 0 \(w0\) has 44 training samples, rank 1 \(w1\) has 40; "):
@@ -327,7 +327,7 @@ def job(placement, *options, launcher="local", launcher_options=()):
         pytest.param("local", "2x2", ("--preduce",), marks=thorough),
     ],
 )
-def test_a_model_that_knows_every_answer_gets_them_all_right(launcher, placement, options):
+def test_perfect_model_has_full_accuracy_on_randomly_generated_samples(launcher, placement, options):
     write("random_split(Turned(), [128, 32])")
     done = job(placement, *options, launcher=launcher)
     assert done.returncode == 0, done.stderr
@@ -340,7 +340,7 @@ def test_a_model_that_knows_every_answer_gets_them_all_right(launcher, placement
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("placement", "options"), [("2x1", ()), pytest.param("1x2", ("--preduce",), marks=thorough)])
-def test_ranks_with_other_labels_stop_the_job_with_one_line(placement, options):
+def test_ranks_with_different_labels_stop_the_job_with_one_line(placement, options):
     write("TensorDataset(torch.zeros(64, 4), (torch.arange(64) + int(os.environ['RANK'])) % 4)")
     done = job(placement, *options)
     assert done.returncode == 2, done.stderr

@@ -1,4 +1,4 @@
-"""BERT as a list of blocks: the numbers, names and gradients of transformers' BertForPreTraining."""
+"""BERT as a list of blocks: outputs, parameter names and gradients match transformers' BertForPreTraining."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_gradients_in_training_equal_those_of_transformers(tied):
         torch.testing.assert_close(ours[name], theirs[name], rtol=1e-4, atol=1e-5, msg=name)
 
 
-def test_dropout_draws_the_same_numbers_as_transformers_from_the_default_generator():
+def test_dropout_masks_match_transformers_with_the_same_seed():
     model, reference = tiny(attention="eager"), transformers_model(TINY, attention="eager")
     whole = build_whole(model, 0)
     reference.load_state_dict(full_state(model, list(whole.links)))
@@ -106,7 +106,7 @@ def test_dropout_draws_the_same_numbers_as_transformers_from_the_default_generat
         torch.testing.assert_close(a, b, rtol=1e-6, atol=1e-6)
 
 
-def test_every_parameter_gets_a_gradient_and_they_are_as_many_as_transformers_has():
+def test_every_parameter_gets_a_gradient_and_the_count_matches_transformers():
     model = tiny()
     whole = build_whole(model, 0)
     sum(output.sum() for output in whole(*batch())).backward()
@@ -124,7 +124,7 @@ def test_the_decoder_is_tied_to_the_word_embeddings_unless_untied():
     assert borrower.shape == owner.shape
 
 
-def test_a_byte_per_token_travels_beside_the_hidden_states():
+def test_blocks_pass_a_bool_attention_mask_with_the_hidden_states():
     model = tiny()
     hidden, mask = build_blocks(model, 0, 1, 0)[0](*batch())
     assert (hidden.shape, mask.shape, mask.dtype) == ((2, 10, 16), (2, 10), torch.bool)
@@ -136,13 +136,16 @@ def test_initialisation_follows_transformers():
     model, reference = tiny(shape), transformers_model(shape).state_dict()
     state = full_state(model, build_blocks(model, 0, 4, 0))
     for name, tensor in reference.items():
-        spread, by_chance = float(tensor.std()), 5 / math.sqrt(tensor.numel())  # five standard deviations of either
-        assert float(state[name].std()) == pytest.approx(spread, rel=by_chance, abs=1e-6), name
-        assert float(state[name].mean()) == pytest.approx(float(tensor.mean()), abs=1.5 * by_chance * spread), name
+        spread, sampling_error = (
+            float(tensor.std()),
+            5 / math.sqrt(tensor.numel()),
+        )  # five standard deviations of either
+        assert float(state[name].std()) == pytest.approx(spread, rel=sampling_error, abs=1e-6), name
+        assert float(state[name].mean()) == pytest.approx(float(tensor.mean()), abs=1.5 * sampling_error * spread), name
     assert not state["bert.embeddings.word_embeddings.weight"][0].any()  # the padding token
 
 
-def test_reference_cuts_put_fewer_layers_beside_the_vocabulary():
+def test_reference_partition_gives_the_first_and_last_stage_fewer_layers():
     assert (reference_cut(12), reference_cut(24), reference_cut(4)) == ((2, 4, 4, 2), (4, 8, 8, 4), None)
 
 
@@ -157,7 +160,7 @@ def test_bert_base_and_large_have_the_published_number_of_parameters():
         assert model.reference_cut is not None
 
 
-def test_a_config_is_read_from_a_file_with_the_keys_that_published_ones_have(tmp_path):
+def test_config_file_with_the_extra_keys_of_published_models_is_read(tmp_path):
     path = tmp_path / "config.json"
     extra = {"architectures": ["BertForMaskedLM"], "model_type": "bert", "position_embedding_type": "absolute"}
     path.write_text(json.dumps(SIZES | extra))
@@ -189,7 +192,7 @@ def test_a_wrong_config_is_refused_in_one_line(spec, message):
     assert "\n" not in str(caught.value)
 
 
-def test_a_whole_number_will_do_where_a_float_is_asked_for():
+def test_integer_is_accepted_for_a_float_config_field():
     shape = read_shape('{"layer_norm_eps": 1, "hidden_dropout_prob": 0}')
     assert (repr(shape.layer_norm_eps), repr(shape.hidden_dropout_prob)) == ("1.0", "0.0")
 

@@ -1,4 +1,4 @@
-"""A cut model has the loss and the gradients of the whole one, which plain PyTorch computes."""
+"""A model split by `cut` has the same loss and gradients as the unsplit model in plain PyTorch."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def plain_loss(family, model, batch):
 
 
 def in_stages(stages, tensors):
-    """Run the stages with their graphs apart, as on separate workers; return the loss and its backward."""
+    """Run the stages with detached autograd graphs, as on separate workers; return the loss and a backward function."""
     boundaries = []
     for index, stage in enumerate(stages):
         if index:
@@ -116,7 +116,7 @@ class Counting(nn.Linear):
         return super().forward(x)
 
 
-def test_the_check_refuses_a_model_whose_cut_would_be_wrong():
+def test_cut_rejects_a_model_whose_split_loss_differs():
     with pytest.raises(UserError, match=r"Stack cannot be cut: in stages its training loss is .* instead of"):
         cut(Stack(counting_calls, Counting), vectors(2, False))
 
@@ -127,14 +127,14 @@ def long_skip_in_large_batches(model, x):
     return x + first if len(x) > 2 else x
 
 
-def test_a_forward_that_later_takes_another_path_says_where():
+def test_changed_control_flow_is_reported_with_its_source_line():
     layered = cut(Stack(long_skip_in_large_batches), vectors(2, False))
     stages = [fused([block]) for block in build_blocks(layered, 0, len(layered.blocks), 0)]
     with pytest.raises(UserError, match=r"another path .* at .*test_cut.py:\d+ it needs a result of layers.0 for add"):
         in_stages(stages, vectors(3, False))
 
 
-def test_further_values_of_the_loss_function_follow_the_loss():
+def test_extra_metrics_of_the_loss_function_are_returned_after_the_loss():
     def loss(model, batch):
         scores = model(batch[0])
         return F.cross_entropy(scores, batch[1]), {"accuracy": (scores.argmax(1) == batch[1]).float().mean()}
@@ -162,6 +162,6 @@ ORIGINAL = nn.Linear(6, 10)
         (FAMILIES["gpt2"].model, {"input_ids": torch.ones(2, 4).long()}, None, "no `loss` .*; add `labels`"),
     ],
 )
-def test_what_cannot_be_cut_is_refused_with_a_remedy(make, example, loss, message):
+def test_unsupported_model_or_batch_is_rejected_with_a_remedy(make, example, loss, message):
     with pytest.raises(UserError, match=message):
         cut(make(), example, loss=loss)

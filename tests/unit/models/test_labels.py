@@ -1,4 +1,4 @@
-"""`Classification` takes the labels that `F.cross_entropy` takes, in any dtype, and refuses all others in one line."""
+"""`Classification` accepts the labels that `F.cross_entropy` accepts, in any dtype, and rejects all others."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from pipeline.errors import UserError
 from pipeline.models.criterion import BertPretraining, Classification
 
 
-def in_parts(criterion, scores, labels):
-    """The loss and the metrics of a batch that is taken in micro-batches of 1, 2 and 3 samples."""
+def loss_over_microbatches(criterion, scores, labels):
+    """Return the loss and metrics of a batch split into micro-batches of 1, 2 and 3 samples."""
     counts = criterion.count((labels,))
     parts = zip(scores.split([1, 2, 3]), labels.split([1, 2, 3]), strict=True)
     losses, sums = zip(*(criterion((part,), (label,), counts) for part, label in parts), strict=True)
@@ -23,11 +23,11 @@ def in_parts(criterion, scores, labels):
 @pytest.mark.parametrize("more", [(), (4,), (2, 3)], ids=["sample", "token", "pixel"])
 @pytest.mark.parametrize("dtype", [torch.int64, torch.int32, torch.int8, torch.float16, torch.float64])
 @pytest.mark.parametrize("column", [False, True])
-def test_class_numbers_with_ignored_ones_give_the_loss_of_cross_entropy(more, dtype, column):
+def test_class_indices_with_ignored_labels_match_cross_entropy(more, dtype, column):
     scores, classes = torch.randn(6, 4, *more, requires_grad=True), torch.randint(4, (6, *more))
     classes.view(-1)[::3] = classes[0] = -100
     labels = (classes[:, None] if column else classes).to(dtype)
-    loss, means = in_parts(Classification(label_smoothing=0.1, top_k=(1, 2)), scores, labels)
+    loss, means = loss_over_microbatches(Classification(label_smoothing=0.1, top_k=(1, 2)), scores, labels)
     expected = F.cross_entropy(scores, classes, label_smoothing=0.1)
     torch.testing.assert_close(torch.autograd.grad(loss, scores), torch.autograd.grad(expected, scores))
     kept = classes >= 0
@@ -39,14 +39,16 @@ def test_class_numbers_with_ignored_ones_give_the_loss_of_cross_entropy(more, dt
 @pytest.mark.parametrize("labels", [torch.tensor([156, 0, 1, 2, 3, 255]).byte(), torch.arange(6) > 2])
 def test_unsigned_labels_are_never_ignored(labels):
     scores = torch.randn(6, 256)
-    torch.testing.assert_close(in_parts(Classification(), scores, labels)[0], F.cross_entropy(scores, labels.long()))
+    torch.testing.assert_close(
+        loss_over_microbatches(Classification(), scores, labels)[0], F.cross_entropy(scores, labels.long())
+    )
 
 
 @pytest.mark.parametrize("more", [(), (2, 3)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_floats_of_the_scores_shape_are_probabilities(more, dtype):
     scores, labels = torch.randn(6, 4, *more), torch.randn(6, 4, *more).softmax(1)
-    loss, means = in_parts(Classification(label_smoothing=0.1), scores, labels.to(dtype))
+    loss, means = loss_over_microbatches(Classification(label_smoothing=0.1), scores, labels.to(dtype))
     expected = F.cross_entropy(scores, labels, label_smoothing=0.1)
     torch.testing.assert_close(loss, expected)
     accuracy = (scores.argmax(1) == labels.argmax(1)).float().mean().item()
@@ -55,7 +57,7 @@ def test_floats_of_the_scores_shape_are_probabilities(more, dtype):
 
 def test_a_batch_of_ignored_labels_has_a_gradient_of_zero_and_no_metrics():
     scores = torch.randn(6, 4, requires_grad=True)
-    loss, means = in_parts(Classification(), scores, torch.full((6,), -100))
+    loss, means = loss_over_microbatches(Classification(), scores, torch.full((6,), -100))
     assert torch.equal(torch.autograd.grad(loss, scores)[0], torch.zeros(6, 4))
     assert math.isnan(means["loss"]) and math.isnan(means["acc"])
 
@@ -81,7 +83,7 @@ def test_a_replica_without_masked_tokens_adds_none_to_the_count():
         ((2, 3), [[0, 1], [1, 0]], r"shape \(2, 2\).*\(2, 3\).*\(2,\)"),
     ],
 )
-def test_other_labels_are_refused(shape, labels, said):
+def test_invalid_labels_are_rejected(shape, labels, said):
     criterion, targets = Classification(), (torch.tensor(labels),)
     with pytest.raises(UserError, match=said):
         criterion((torch.zeros(shape),), targets, criterion.count(targets))

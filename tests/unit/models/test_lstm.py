@@ -1,4 +1,4 @@
-"""A language model that reads on: plain torch's numbers, the same however it is cut, and ChocoSGD's perplexity."""
+"""LSTM language model with truncated BPTT: matches plain PyTorch under any partition; perplexity as in ChocoSGD."""
 
 from __future__ import annotations
 
@@ -47,17 +47,17 @@ pytestmark = pytest.mark.forkable
 
 
 def write_text(folder: Path, *, lines: int = 24) -> Path:
-    """WikiText of a few words, of which some follow others more often."""
-    chance = torch.Generator().manual_seed(1)
+    """Write a tiny WikiText corpus with a learnable word order."""
+    generator = torch.Generator().manual_seed(1)
     folder.mkdir(parents=True, exist_ok=True)
     for part, number in (("train", lines), ("valid", lines // 3)):
-        starts = torch.randint(9, (number,), generator=chance).tolist()
+        starts = torch.randint(9, (number,), generator=generator).tolist()
         text = "".join(f" {' '.join('abcdefghij'[(start + i * i) % 9] for i in range(8))} \n" for start in starts)
         (folder / f"wiki.{part}.tokens").write_text(f" \n = Title = \n{text}")
     return folder
 
 
-def test_words_are_small_and_lines_end(tmp_path: Path) -> None:
+def test_words_are_lower_cased_and_lines_end_with_eos(tmp_path: Path) -> None:
     (tmp_path / "text").write_text(" \n = A Title = \nNo <unk> here\n")
     read = "|".join(words(tmp_path / "text"))
     assert read == " |<eos>| |=|a|title|=|<eos>|no|<unk>|here|<eos>"
@@ -76,38 +76,43 @@ def test_the_vocabulary_is_that_of_the_training_text(tmp_path: Path) -> None:
     pipelines=st.integers(1, 3),
     length=st.integers(1, 9),
 )
-def test_every_pipeline_reads_its_columns_on(size: int, batch_size: int, pipelines: int, length: int) -> None:
-    """As ChocoSGD: ceil((size / places - 1) / length) steps, worker r has columns r B to (r + 1) B."""
+def test_each_pipeline_reads_its_streams_contiguously(size: int, batch_size: int, pipelines: int, length: int) -> None:
+    """As in ChocoSGD: ceil((size / streams - 1) / length) steps, and worker r has columns r B to (r + 1) B."""
     columns = batchify(torch.arange(size), batch_size * pipelines, padding=-7)
-    pieces = BpttWindows(columns, length)
+    windows = BpttWindows(columns, length)
     for pipeline in range(pipelines):
         plan = TrainSampler(
-            size=len(pieces), batch_size=batch_size, pipelines=pipelines, pipeline=pipeline, order=sequential_order
+            size=len(windows), batch_size=batch_size, pipelines=pipelines, pipeline=pipeline, order=sequential_order
         )
         assert plan.batches_per_epoch == math.ceil((columns.shape[1] - 1) / length)
-        read = [BpttInputs(pieces).together(plan.keys(batch)) for batch in range(plan.batches_per_epoch)]
+        read = [BpttInputs(windows).together(plan.keys(batch)) for batch in range(plan.batches_per_epoch)]
         own = columns[pipeline * batch_size : (pipeline + 1) * batch_size]
         assert torch.equal(torch.cat([piece for piece, _ in read], 1), own[:, :-1])
         places = list(range(pipeline * batch_size, (pipeline + 1) * batch_size))
         assert all(place.tolist() == places for _, place in read)
-        told = torch.cat([BpttTargets(pieces).together(plan.keys(b))[0] for b in range(plan.batches_per_epoch)], 1)
-        assert torch.equal(told[:, : own.shape[1] - 1], own[:, 1:]) and (told[:, own.shape[1] - 1 :] == IGNORE).all()
+        targets_read = torch.cat(
+            [BpttTargets(windows).together(plan.keys(b))[0] for b in range(plan.batches_per_epoch)], 1
+        )
+        assert (
+            torch.equal(targets_read[:, : own.shape[1] - 1], own[:, 1:])
+            and (targets_read[:, own.shape[1] - 1 :] == IGNORE).all()
+        )
 
 
-def test_in_a_validation_too() -> None:
-    pieces = BpttWindows(batchify(torch.arange(42), 6, padding=0), 4, apart=3)
+def test_validation_reads_each_pipelines_streams_contiguously() -> None:
+    windows = BpttWindows(batchify(torch.arange(42), 6, padding=0), 4, apart=3)
     for pipeline in range(3):
-        plan = ValidationSampler(size=len(pieces), batch_size=2, pipelines=3, pipeline=pipeline)
-        read = torch.cat([BpttInputs(pieces).together(plan.keys(batch))[0] for batch in range(plan.count)], 1)
-        assert torch.equal(read, pieces.columns[2 * pipeline : 2 * pipeline + 2, :-1])
+        plan = ValidationSampler(size=len(windows), batch_size=2, pipelines=3, pipeline=pipeline)
+        read = torch.cat([BpttInputs(windows).together(plan.keys(batch))[0] for batch in range(plan.count)], 1)
+        assert torch.equal(read, windows.columns[2 * pipeline : 2 * pipeline + 2, :-1])
 
 
-def test_samples_alone_are_those_of_a_batch() -> None:
-    pieces = BpttWindows(batchify(torch.arange(14), 2, padding=0), 4)
-    assert [piece.tolist() for piece, _ in map(BpttInputs(pieces).__getitem__, range(4))] == [
+def test_single_samples_are_bptt_windows_with_padded_targets() -> None:
+    windows = BpttWindows(batchify(torch.arange(14), 2, padding=0), 4)
+    assert [piece.tolist() for piece, _ in map(BpttInputs(windows).__getitem__, range(4))] == [
         [0, 1, 2, 3], [7, 8, 9, 10], [4, 5], [11, 12]
     ]  # fmt: skip
-    assert BpttTargets(pieces)[2][0].tolist() == [5, 6, IGNORE, IGNORE]
+    assert BpttTargets(windows)[2][0].tolist() == [5, 6, IGNORE, IGNORE]
 
 
 @pytest.mark.parametrize(
@@ -124,18 +129,18 @@ def test_a_text_that_cannot_be_read_is_refused(tmp_path: Path, name: str, files:
         datasets.load(name, kind="tokens", data_dir=tmp_path, batch_size=2)
 
 
-def test_bytes_that_are_no_text_are_refused_and_a_missing_validation_is_said(tmp_path: Path) -> None:
-    said: list[str] = []
+def test_non_utf8_text_is_rejected_and_a_missing_validation_file_warns(tmp_path: Path) -> None:
+    warnings: list[str] = []
     (tmp_path / "wiki.train.tokens").write_bytes(b"one two three four\n" * 9)
-    splits = datasets.load("wikitext2", kind="tokens", data_dir=tmp_path, batch_size=2, warn=said.append)
-    assert splits.val is None and "no wiki.valid.tokens" in said[0]
+    splits = datasets.load("wikitext2", kind="tokens", data_dir=tmp_path, batch_size=2, warn=warnings.append)
+    assert splits.val is None and "no wiki.valid.tokens" in warnings[0]
     (tmp_path / "wiki.train.tokens").write_bytes(b"caf\xe9\n")
     with pytest.raises(UserError, match="is not UTF-8 text"):
         datasets.load("wikitext2", kind="tokens", data_dir=tmp_path, batch_size=2)
 
 
-def test_a_text_can_be_read_for_its_speed(tmp_path: Path) -> None:
-    """Its last pieces are shorter than the others, and come together."""
+def test_io_benchmark_handles_short_last_windows(tmp_path: Path) -> None:
+    """The last BPTT windows are shorter than the others and must land in the same batch."""
     (tmp_path / "wiki.train.tokens").write_text("a b c d e f g\n" * 40)
     train = datasets.load(
         "wikitext2", kind="tokens", data_dir=tmp_path, batch_size=4, sequence_length=7, validation=False
@@ -155,13 +160,13 @@ def measured(scores: Sequence[Tensor], targets: Sequence[Tensor]) -> dict[str, f
     return criterion.means(sums)
 
 
-def test_who_knows_nothing_is_as_perplexed_as_there_are_words() -> None:
+def test_uniform_prediction_has_the_vocabulary_size_as_perplexity() -> None:
     targets = torch.randint(7, (3, 5), generator=torch.Generator().manual_seed(0))
     assert measured([torch.zeros(3, 5, 7)], [targets])["ppl"] == pytest.approx(7)
 
 
-def test_perplexity_is_the_mean_of_pieces_by_their_words() -> None:
-    """4 words of which each has a chance of 1/2, and 2 words of 1/8: (4 * 2 + 2 * 8) / 6 = 4, and not 2^(5/3)."""
+def test_perplexity_is_the_word_weighted_mean_over_windows() -> None:
+    """4 words of probability 1/2 and 2 words of 1/8 give (4 * 2 + 2 * 8) / 6 = 4, not 2^(5/3)."""
     half, eighth = torch.tensor([1 / 2, 1 / 2, 0]), torch.tensor([1 / 8, 0, 7 / 8])
     scores = [half.log().expand(2, 2, 3), eighth.log().expand(2, 1, 3)]
     means = measured(scores, [torch.tensor([[0, 1], [1, 0]]), torch.tensor([[0, IGNORE], [0, IGNORE]])])
@@ -172,7 +177,7 @@ def test_perplexity_is_the_mean_of_pieces_by_their_words() -> None:
 
 
 def job(stages: int, schedule: str, *, microbatches: int = 1) -> Job:
-    """Three places in each micro-batch, whose texts go on in the next batch; the last piece is short."""
+    """Build a job with three streams per micro-batch, continued in the next batch; the last window is short."""
     model = make_model("lstm-2-8", vocab_size=20, places=3 * microbatches, seq_length=5, dropout=0.2)
 
     def batch(microbatch: int) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
@@ -196,12 +201,12 @@ def job(stages: int, schedule: str, *, microbatches: int = 1) -> Job:
 
 @pytest.mark.parametrize("stages", [1, 2, 4])
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
-def test_states_stay_with_their_stage_and_the_cut_model_equals_the_whole(stages: int, schedule: str) -> None:
+def test_partitioned_lstm_matches_the_unsplit_model(stages: int, schedule: str) -> None:
     cut = job(stages, schedule, microbatches=2)
     assert_equal(trained(cut)[1], Unsplit(cut).train(), tolerance=1e-6)
 
 
-def test_half_precision_finds_a_kernel_on_every_processor() -> None:
+def test_lstm_layer_runs_under_bf16_autocast_on_cpu() -> None:
     layer = LstmLayer(8, number=0, places=2, dropout=0.0)
     with torch.autocast("cpu", torch.bfloat16):
         read, _ = layer(torch.randn(2, 3, 8), torch.arange(2))
@@ -209,12 +214,12 @@ def test_half_precision_finds_a_kernel_on_every_processor() -> None:
     assert all(parameter.grad is not None for parameter in layer.parameters())
 
 
-def test_they_go_on_as_forwards_do_where_backwards_are_late() -> None:
-    cut = replace(job(3, "pipedream"), options=StageOptions())  # a norm would make the stages wait
+def test_pipedream_carries_hidden_state_in_forward_order() -> None:
+    cut = replace(job(3, "pipedream"), options=StageOptions())  # gradient clipping would make the stages wait
     assert_equal(trained(cut)[1], Unsplit(cut).train_with_delays(), tolerance=1e-6)
 
 
-def test_an_evaluation_begins_anew_and_disturbs_no_training() -> None:
+def test_evaluation_starts_from_a_fresh_hidden_state_and_keeps_the_training_state() -> None:
     model = make_model("lstm-2-8", vocab_size=20, places=3, seq_length=5)
     whole, alone = build_whole(model, 0), build_whole(model, 0)
     batch = model.sample(3)
@@ -227,8 +232,8 @@ def test_an_evaluation_begins_anew_and_disturbs_no_training() -> None:
     assert torch.equal(alone(*batch), first) and torch.equal(alone(*batch), second)
 
 
-class Plain(nn.Module):
-    """The same model as torch's own modules."""
+class ReferenceLstm(nn.Module):
+    """The same model built from torch's own modules."""
 
     def __init__(self, vocab_size: int, width: int) -> None:
         super().__init__()
@@ -243,14 +248,14 @@ class Plain(nn.Module):
         return loss, (states[0].detach(), states[1].detach())
 
 
-def pieces_of(text: Tensor, *, places: int, length: int) -> list[Tensor]:
-    """(places, up to length + 1) each, the last word of one being the first of the next."""
+def bptt_windows(text: Tensor, *, places: int, length: int) -> list[Tensor]:
+    """Split a text into BPTT windows of shape (streams, up to length + 1) that overlap by one word."""
     padded = torch.cat((text, torch.ones(-len(text) % places, dtype=torch.int64))).view(places, -1)
     return [padded[:, start : start + length + 1] for start in range(0, padded.shape[1] - 1, length)]
 
 
 def test_a_plain_loop_has_the_same_losses_and_perplexity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Over the end of an epoch, where the states are kept and a piece is short."""
+    """The run crosses an epoch boundary, where the hidden state is kept and one window is short."""
     folder = write_text(tmp_path / "text")
     monkeypatch.chdir(tmp_path)
     flags = (
@@ -265,11 +270,11 @@ def test_a_plain_loop_has_the_same_losses_and_perplexity(tmp_path: Path, monkeyp
 
     text = list(words(folder / "wiki.train.tokens"))
     vocabulary = build_vocabulary(text)
-    plain = Plain(len(vocabulary), 8)
+    plain = ReferenceLstm(len(vocabulary), 8)
     model = make_model("lstm-2-8", vocab_size=len(vocabulary))
     plain.load_state_dict(full_state(model, list(build_whole(model, 3).links)), strict=True)
     optimizer = torch.optim.SGD(plain.parameters(), lr=2.0)
-    epoch = pieces_of(numbered(text, vocabulary), places=4, length=7)
+    epoch = bptt_windows(numbered(text, vocabulary), places=4, length=7)
     assert len(epoch) < 12 and epoch[-1].shape[1] < 8
     states, theirs = None, []
     for piece in (epoch * 2)[:12]:
@@ -282,7 +287,7 @@ def test_a_plain_loop_has_the_same_losses_and_perplexity(tmp_path: Path, monkeyp
     assert ours == pytest.approx(theirs, rel=1e-4)
 
     states, total, count = None, 0.0, 0
-    for piece in pieces_of(numbered(words(folder / "wiki.valid.tokens"), vocabulary), places=4, length=7):
+    for piece in bptt_windows(numbered(words(folder / "wiki.valid.tokens"), vocabulary), places=4, length=7):
         loss, states = plain.loss(piece, states)
         total, count = total + float(loss.detach().exp()) * (piece.shape[1] - 1), count + piece.shape[1] - 1
     assert [each["ppl"] for each in events if each["event"] == "validation"][-1] == pytest.approx(total / count, 1e-4)
@@ -296,14 +301,14 @@ def test_a_plain_loop_has_the_same_losses_and_perplexity(tmp_path: Path, monkeyp
         ({"recompute": True}, 4, "--recompute with --model lstm-2-200, which does not support it; leave it out"),
     ],
 )
-def test_what_does_not_go_with_reading_on_is_refused(flags: dict[str, object], places: int, expected: str) -> None:
+def test_incompatible_lstm_options_are_rejected(flags: dict[str, object], places: int, expected: str) -> None:
     with pytest.raises(UserError, match=expected):
         check_text_model(Settings(task="bert", **{"model": "lstm-2-200", "dataset": "wiki", **flags}), places=places)  # type: ignore[arg-type]
 
 
 @pytest.mark.integration
 @thorough
-def test_it_learns_more_of_wikipedia_than_how_often_words_come() -> None:
+def test_lstm_beats_the_unigram_baseline_on_wikitext() -> None:
     text = str(shared_data("wiki") / "wiki.test.raw")
     printed = run("language_model.py", "--text", text, "--num_epochs", "2")
     assert float(printed.split()[-3]) <= 0.6, printed

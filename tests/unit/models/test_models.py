@@ -1,4 +1,4 @@
-"""Models as lists of blocks: the same numbers as torchvision's and transformers' own, however cut."""
+"""Models as lists of blocks: equivalence with torchvision, partition-independent initialisation, and criteria."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def test_initialisation_follows_torchvisions_distribution():
 
 
 @pytest.mark.parametrize("cut", [(6,), (1, 5), (2, 2, 2), (1, 1, 1, 1, 1, 1)])
-def test_initial_weights_do_not_depend_on_the_cut(cut):
+def test_initial_weights_do_not_depend_on_the_partition(cut):
     model = make_model("mlp", inputs=6, width=5, depth=6, num_classes=3)
     assert same(gathered(model, cut, 7), gathered(model, (3, 3), 7))
 
@@ -157,7 +157,7 @@ def test_a_parameter_is_tied_only_where_both_ends_are_present():
     assert "head.linear.weight" in full_state(model, modules)
 
 
-def test_an_unknown_model_is_refused_with_the_names_there_are():
+def test_unknown_model_error_lists_the_choices():
     with pytest.raises(UserError, match=r"unknown model 'resnet19'; choose from .*'resnet18'"):
         make_model("resnet19")
 
@@ -230,7 +230,7 @@ def test_bert_losses_of_microbatches_add_up_though_their_masked_tokens_differ(si
     assert criterion.means(sums)["loss"] == pytest.approx(float(whole), rel=1e-5)
 
 
-def test_bert_loss_is_that_of_two_mean_cross_entropies_bit_for_bit_in_its_gradient():
+def test_bert_loss_gradient_equals_two_mean_cross_entropies_bit_for_bit():
     (scores, sentence), targets = bert_batch(5, 0)
     scores.requires_grad_(), sentence.requires_grad_()
     criterion = BertPretraining()
@@ -270,7 +270,7 @@ def test_the_loss_is_float32_under_autocast():
     ],
     ids=["1 x 1", "2 x 2", "normalised", "plain"],
 )
-def test_one_sample_will_do_where_a_batchnorm_sees_several_values_of_it(model: LayeredModel, least: int) -> None:
+def test_min_batch_size_is_two_only_if_batchnorm_sees_one_value_per_sample(model: LayeredModel, least: int) -> None:
     before = torch.get_rng_state()
     assert least_samples(model) == least
     assert torch.equal(torch.get_rng_state(), before)

@@ -1,4 +1,4 @@
-"""Cuts: the balanced one is the best there is, the given one is checked, and a profile is kept with its conditions."""
+"""Partitioning: optimal balancing, validation of --partition, block profiling and saved profiles."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def cost(forward_s: float, output_bytes: int = 0, name: str = "b") -> BlockCost:
 
 
 def stage_times(costs: list[BlockCost], counts: tuple[int, ...], bandwidth: float) -> list[float]:
-    """The definition, written out: computing, plus activation and gradient at either end."""
+    """Compute stage times from the definition: compute, plus activation and gradient transfer at each end."""
     times = []
     for start, stop in stage_ranges(counts):
         time = sum(c.forward_s + c.backward_s for c in costs[start:stop])
@@ -48,7 +48,7 @@ def stage_times(costs: list[BlockCost], counts: tuple[int, ...], bandwidth: floa
     return times
 
 
-def every_cut(num_blocks: int, num_stages: int) -> list[tuple[int, ...]]:
+def all_partitions(num_blocks: int, num_stages: int) -> list[tuple[int, ...]]:
     cuts = combinations(range(1, num_blocks), num_stages - 1)
     return [tuple(b - a for a, b in zip((0, *cut), (*cut, num_blocks), strict=True)) for cut in cuts]
 
@@ -62,21 +62,21 @@ def every_cut(num_blocks: int, num_stages: int) -> list[tuple[int, ...]]:
     st.integers(1, 9),
     st.sampled_from([10.0, 1e3, float("inf")]),
 )
-def test_no_cut_has_a_faster_slowest_stage_than_the_balanced_one(blocks, num_stages, bandwidth):
+def test_balance_minimises_the_slowest_stage(blocks, num_stages, bandwidth):
     costs = [cost(forward, size) for forward, size in blocks]
     num_stages = min(num_stages, len(costs))
     ours = balance(costs, num_stages, bandwidth_bytes_per_s=bandwidth)
     assert (len(ours), sum(ours), min(ours) >= 1) == (num_stages, len(costs), True)
-    best = min(max(stage_times(costs, cut, bandwidth)) for cut in every_cut(len(costs), num_stages))
+    best = min(max(stage_times(costs, cut, bandwidth)) for cut in all_partitions(len(costs), num_stages))
     assert max(stage_times(costs, ours, bandwidth)) == pytest.approx(best)
 
 
-def test_among_equally_fast_cuts_the_most_even_is_taken():
+def test_balance_breaks_ties_towards_the_most_even_partition():
     slow_head = [cost(1.0)] * 6 + [cost(50.0)]
     assert balance(slow_head, 3) == (3, 3, 1)
 
 
-def test_a_slow_link_moves_the_cut_to_where_little_crosses():
+def test_slow_link_moves_the_split_to_a_small_activation():
     costs = [cost(1.0, 10**6), cost(1.0, 10**6), cost(1.0, 8), cost(1.0, 8)]
     assert balance(costs, 2) == (2, 2)
     assert balance(costs, 2, bandwidth_bytes_per_s=1e5) == (3, 1)
@@ -89,7 +89,7 @@ def test_too_few_blocks_are_refused_with_the_remedy():
         balance([cost(1.0)] * 8, 9)
 
 
-def test_no_bandwidth_is_refused():
+def test_zero_bandwidth_is_rejected():
     with pytest.raises(UserError, match="bandwidth of 0 bytes/s moves nothing"):
         balance([cost(1.0)] * 2, 2, bandwidth_bytes_per_s=0)
 
@@ -113,14 +113,14 @@ MLP = make_model("mlp", inputs=4, width=4, depth=8, num_classes=4)
         ("bert-large", (5, 8, 8, 5)),
     ],
 )
-def test_four_rows_are_cut_as_the_reference_does_with_stem_and_head_at_the_ends(name, cut):
+def test_four_rows_default_to_the_sdpipe_partition(name, cut):
     assert choose_partition(make_model(name), None, (1, 1, 1, 1)) == cut
 
 
 @pytest.mark.parametrize(
     ("rows", "cut"), [((1, 1, 1, 1), (5, 4, 4, 5)), ((2, 2), (9, 9)), ((1, 3), (5, 13)), ((4,), (18,))]
 )
-def test_the_reference_cut_follows_the_rows_that_were_merged(rows, cut):
+def test_sdpipe_partition_follows_merged_rows(rows, cut):
     assert choose_partition(RESNET50, None, rows) == cut
 
 
@@ -169,7 +169,7 @@ def test_workers_with_several_stages_have_a_count_for_each():
         (None, (1,) * 19, "18 blocks cannot fill 19 stages"),
     ],
 )
-def test_a_wrong_cut_is_refused_in_one_line_with_the_valid_sums(spec, rows, message):
+def test_invalid_partition_gives_a_one_line_error(spec, rows, message):
     with pytest.raises(UserError) as caught:
         choose_partition(RESNET50, spec, rows, None)
     assert str(caught.value).startswith(message)
@@ -190,12 +190,12 @@ def test_other_layouts_are_balanced_by_cost_and_only_those_need_a_profile():
     assert {key: needs_profile(RESNET50, *key) for key in wanted} == wanted
 
 
-def test_balanced_can_be_asked_for_where_the_reference_has_a_cut():
+def test_balanced_overrides_the_sdpipe_partition():
     costs = [cost(10.0)] + [cost(1.0)] * 17
     assert choose_partition(RESNET50, "balanced", (1, 1, 1, 1), costs)[0] == 1
 
 
-def test_a_balanced_cut_without_costs_is_the_callers_mistake():
+def test_balanced_partition_without_all_costs_raises_value_error():
     with pytest.raises(ValueError, match="mlp has 8 blocks; a balanced partition needs the cost of each"):
         choose_partition(MLP, None, (1, 1), [cost(1.0)] * 7)
 
@@ -225,7 +225,7 @@ class _Tick(torch.autograd.Function):
 
 
 class Slow(nn.Module):
-    """Takes the given seconds of a fake clock, one after the other; ten times as many in the backward."""
+    """Block that advances a fake clock by the next of `seconds` in each forward, and ten times that in backward."""
 
     def __init__(self, clock: FakeClock, seconds: list[float]) -> None:
         super().__init__()
@@ -242,7 +242,7 @@ def slow_model(clock: FakeClock, *seconds: list[float]) -> LayeredModel:
     return LayeredModel("slow", blocks, 0, 0, lambda batch: (torch.zeros(batch, 3), torch.ones(batch).bool()))
 
 
-def test_a_profile_has_the_median_after_the_warm_up_and_the_bytes_that_cross():
+def test_profile_records_median_times_after_warmup_and_output_bytes():
     clock = FakeClock()
     model = slow_model(clock, [70.0, 90.0, 1.0, 2.0, 60.0], [5.0])  # one forward for the sizes, one to warm up
     first, second = profile_blocks(model, batch=4, device="cpu", clock=clock, repeats=3, warmup=1)
@@ -252,8 +252,8 @@ def test_a_profile_has_the_median_after_the_warm_up_and_the_bytes_that_cross():
 
 
 @pytest.mark.parametrize(("for_s", "cut"), [(0.0, (3, 1)), (1000.0, (2, 2))])
-def test_a_busy_moment_of_the_machine_does_not_move_the_cut_if_there_is_time_for_more_passes(for_s, cut):
-    """Equal layers of a BERT were measured to take 20, 20, 32 and 29 ms."""
+def test_repeated_passes_keep_a_timing_outlier_from_moving_the_split(for_s, cut):
+    """A single pass is noisy: identical BERT layers can measure 20, 20, 32 and 29 ms."""
     clock = FakeClock()
 
     def measure(number: int) -> list[BlockCost]:
@@ -263,7 +263,7 @@ def test_a_busy_moment_of_the_machine_does_not_move_the_cut_if_there_is_time_for
     assert balance(average_passes(measure_passes(measure, clock=clock, most=3, for_s=for_s)), 2) == cut
 
 
-def test_an_update_is_timed_once_the_optimiser_has_its_state_and_by_the_owner_of_a_tied_parameter():
+def test_optimizer_step_is_timed_after_warmup_and_only_for_the_owner_of_a_tied_parameter():
     clock = FakeClock()
 
     def make_step(parameters):
@@ -275,7 +275,7 @@ def test_an_update_is_timed_once_the_optimiser_has_its_state_and_by_the_owner_of
     assert [cost.update_s for cost in costs] == [2.0, 0.0]
 
 
-def test_the_loss_counts_with_the_last_block():
+def test_loss_time_is_added_to_the_last_block():
     clock = FakeClock()
 
     def loss(outputs: tuple[Tensor, ...]) -> Tensor:
@@ -293,7 +293,7 @@ def test_the_loss_counts_with_the_last_block():
         ("mlp", {"inputs": 4, "width": 4, "depth": 3, "num_classes": 4, "dropout": 0.5}),
     ],
 )
-def test_every_kind_of_model_can_be_profiled_and_no_random_state_moves(name, options):
+def test_profiling_works_for_every_model_kind_and_preserves_rng_state(name, options):
     model = make_model(name, **options)
     torch.manual_seed(4)
     before = torch.get_rng_state()
@@ -318,7 +318,7 @@ def test_a_criterion_serves_as_the_profiles_loss():
     assert len(costs) == 8
 
 
-# ---------------------------------------------------------------- telling and keeping
+# ---------------------------------------------------------------- partition table and saved profiles
 
 
 def test_the_table_shows_blocks_stages_transfers_and_imbalance():
@@ -356,7 +356,7 @@ def saved(path) -> Profile:
     return profile
 
 
-def test_a_saved_profile_comes_back_equal(tmp_path):
+def test_saved_profile_round_trips(tmp_path):
     path = tmp_path / "profile.json"
     profile = saved(path)
     assert load_profile(path, small(), batch=2, device="cpu") == profile
@@ -374,7 +374,7 @@ def test_a_saved_profile_comes_back_equal(tmp_path):
         (small(depth=4), {}, "was measured with other blocks than mlp has here; delete"),
     ],
 )
-def test_a_profile_of_something_else_is_refused_with_the_remedy(tmp_path, model, options, message):
+def test_profile_measured_under_other_conditions_is_rejected_with_a_remedy(tmp_path, model, options, message):
     path = tmp_path / "profile.json"
     saved(path)
     with pytest.raises(UserError) as caught:
@@ -393,14 +393,14 @@ def test_a_profile_of_another_device_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize("text", ["{", "[]", '{"conditions": {}}', '{"conditions": 3, "costs": []}'])
-def test_a_file_that_is_no_profile_is_refused(tmp_path, text):
+def test_malformed_profile_is_rejected(tmp_path, text):
     path = tmp_path / "profile.json"
     path.write_text(text)
     with pytest.raises(UserError, match=r"profile\.json is not a profile .*; delete it to measure again"):
         load_profile(path, small(), batch=2, device="cpu")
 
 
-def test_a_missing_profile_and_a_missing_folder_are_named(tmp_path):
+def test_missing_profile_or_output_directory_is_reported(tmp_path):
     with pytest.raises(UserError, match=r"cannot read profile .*none\.json: No such file"):
         load_profile(tmp_path / "none.json", small(), batch=2, device="cpu")
     with pytest.raises(UserError, match=r"cannot write profile .*give a file in a directory that exists"):

@@ -1,4 +1,4 @@
-"""Profiles: formats, mistakes made by hand, and those of unusual models."""
+"""Profile files: format versions, errors in hand-written profiles, and profiles of unusual models."""
 
 import json
 from dataclasses import replace
@@ -21,7 +21,7 @@ from pipeline.train.profiling.measure import device_costs
 from tests.helpers.heturun_jobs import ROOT
 
 
-def regular_layouts():
+def hand_written_values():
     block = {"forward_s": 0.001, "backward_s": 0.002, "output_bytes": 4, "parameter_bytes": 8}
     conditions = {"model": "m", "batch": 8, "inputs": "3x8x8", "device": "cpu", "precision": "float32"}
     return {"conditions": conditions, "costs": [{"name": name, **block} for name in "ab"]}
@@ -38,8 +38,8 @@ def read(tmp_path, values, encoding="utf-8"):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_profile_may_be_spelt_as_people_do(tmp_path, encoding):
-    values = regular_layouts() | {"_comment": "from the data sheet"}
+def test_profile_accepts_hand_written_number_formats_and_comments(tmp_path, encoding):
+    values = hand_written_values() | {"_comment": "from the data sheet"}
     values["conditions"] |= {"batch": "8", "inputs": "3 x 8 X 8"}
     values["costs"][0] |= {"forward_s": "1e-3", "output_bytes": 4.0, "activation_bytes": None}
     assert read(tmp_path, values, encoding) == HAND_WRITTEN
@@ -57,12 +57,12 @@ def test_a_profile_may_be_spelt_as_people_do(tmp_path, encoding):
         ({"parameter_bytes": 10**400}, "parameter_bytes is 1000"),
     ],
 )
-def test_a_mistake_in_a_block_names_the_block_and_the_key(tmp_path, change, expected):
-    values = regular_layouts()
+def test_invalid_block_value_is_reported_with_block_and_key(tmp_path, change, expected):
+    values = hand_written_values()
     values["costs"][1] |= change
-    with pytest.raises(UserError, match=f"block 1, 'b': {expected}") as told:
+    with pytest.raises(UserError, match=f"block 1, 'b': {expected}") as caught:
         read(tmp_path, values)
-    assert len(str(told.value)) < 250 + len(str(tmp_path))
+    assert len(str(caught.value)) < 250 + len(str(tmp_path))
 
 
 @pytest.mark.parametrize(
@@ -76,9 +76,9 @@ def test_a_mistake_in_a_block_names_the_block_and_the_key(tmp_path, change, expe
         ('"costs"', '"format": 3, "novel": 1, "costs"', "has format 3, and this version .* up to 2; upgrade"),
     ],
 )
-def test_other_mistakes_and_newer_formats_are_refused(tmp_path, old, new, expected):
+def test_invalid_top_level_fields_and_newer_formats_are_rejected(tmp_path, old, new, expected):
     with pytest.raises(UserError, match=expected):
-        read(tmp_path, json.dumps(regular_layouts()).replace(old, new))
+        read(tmp_path, json.dumps(hand_written_values()).replace(old, new))
 
 
 def test_a_profile_is_saved_with_its_format(tmp_path):

@@ -1,4 +1,4 @@
-"""What is known before a run: the file keeps all that was measured, and memory follows from it."""
+"""Profiling before a run: the profile file, measurement of blocks and links, and memory estimates and checks."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ COSTS = (
 )
 
 
-def test_a_profile_of_several_devices_and_links_comes_back_equal(tmp_path: Path) -> None:
+def test_profile_with_several_devices_and_links_round_trips(tmp_path: Path) -> None:
     devices = [
         DeviceCosts(CPU, COSTS, "w0", 8 << 30, SharedCores(0.05, 1e9)),
         DeviceCosts(replace(CPU, device="a card"), COSTS[::-1], "w1"),
@@ -69,7 +69,7 @@ def test_a_profile_of_several_devices_and_links_comes_back_equal(tmp_path: Path)
     assert read_profile_file(tmp_path / "p.json") == profile
 
 
-def test_a_file_of_before_says_nothing_of_activations(tmp_path: Path) -> None:
+def test_old_profile_loads_without_activation_sizes(tmp_path: Path) -> None:
     block = {"name": "b", "forward_s": 1.0, "backward_s": 2.0, "output_bytes": 4, "parameter_bytes": 8}
     conditions = {"model": "m", "batch": 1, "inputs": "4", "device": "cpu", "precision": "float32"}
     (tmp_path / "p.json").write_text(json.dumps({"conditions": conditions, "costs": [block]}))
@@ -83,7 +83,7 @@ def test_a_file_of_before_says_nothing_of_activations(tmp_path: Path) -> None:
      [{"from": "a", "to": "b", "bytes": [2, 1], "seconds": [1, 1]}],
      [{"from": "a", "to": "b", "bytes": [1], "seconds": [0]}]],
 )  # fmt: skip
-def test_links_that_make_no_sense_are_refused(tmp_path: Path, links: object) -> None:
+def test_invalid_links_are_rejected(tmp_path: Path, links: object) -> None:
     save_profile(tmp_path / "p.json", Profile(CPU, COSTS))
     raw = json.loads((tmp_path / "p.json").read_text())
     (tmp_path / "p.json").write_text(json.dumps(raw | {"links": links}))
@@ -96,7 +96,7 @@ def test_links_that_make_no_sense_are_refused(tmp_path: Path, links: object) -> 
     [3, {}, {"spread": 0.1}, {"spread": -0.1, "reduce_bytes_per_s": 1}, {"spread": 1e9, "reduce_bytes_per_s": 1},
      {"spread": 0.1, "reduce_bytes_per_s": 0}],
 )  # fmt: skip
-def test_cores_that_make_no_sense_are_refused(tmp_path: Path, cores: object) -> None:
+def test_invalid_cores_are_rejected(tmp_path: Path, cores: object) -> None:
     (tmp_path / "p.json").write_text(json.dumps(profile_values(Profile(CPU, COSTS)) | {"cores": cores}))
     with pytest.raises(UserError, match="is not a profile"):
         read_profile_file(tmp_path / "p.json")
@@ -106,9 +106,7 @@ def test_cores_that_make_no_sense_are_refused(tmp_path: Path, cores: object) -> 
     st.dictionaries(st.integers(1, 10**9), st.floats(1e-6, 10), min_size=1, max_size=6),
     st.integers(1, 10**10),
 )
-def test_a_message_takes_what_was_measured_and_something_between_for_the_others(
-    measured: dict[int, float], size: int
-) -> None:
+def test_link_time_interpolates_and_extrapolates_the_measurements(measured: dict[int, float], size: int) -> None:
     sizes = tuple(sorted(measured))
     link = LinkCost("a", "b", sizes, tuple(measured[each] for each in sizes))
     assert [link.time_s(each) for each in sizes] == pytest.approx(link.seconds)
@@ -121,14 +119,14 @@ def test_a_message_takes_what_was_measured_and_something_between_for_the_others(
 # ---------------------------------------------------------------- measuring
 
 
-def test_a_link_is_found_to_be_what_it_is() -> None:
-    """A message of n bytes takes a latency and n / bandwidth, whatever the way back is like."""
+def test_link_cost_recovers_one_way_latency_and_bandwidth() -> None:
+    """A message of n bytes takes latency + n / bandwidth, regardless of the return path."""
     link = link_cost("w0", "w1", lambda size: 0.01 + size / 1e6 + 0.01 + 1 / 1e9, sizes=(1, 1000, 10**6, 10**7))
-    assert link.sizes == (1, 1000, 10**6)  # that one takes long
+    assert link.sizes == (1, 1000, 10**6)  # larger sizes are skipped once a message takes this long
     assert link.seconds == pytest.approx([0.01, 0.011, 1.01], rel=1e-3)
 
 
-def test_every_kind_of_device_of_a_host_is_measured_once_and_not_beside_another() -> None:
+def test_each_device_kind_is_measured_once_per_host_and_never_concurrently_on_a_host() -> None:
     places = [("w0", "cpu"), ("w1", "card"), ("w0", "card"), ("w0", "cpu"), ("w1", "cpu"), ("w1", "card")]
     assert rounds(places) == [[0, 1], [2, 4]]
 
@@ -137,8 +135,8 @@ def one_pass(*seconds: float) -> DeviceCosts:
     return DeviceCosts(CPU, tuple(BlockCost("", each, 2 * each, 0, 0) for each in seconds), "w0")
 
 
-def test_what_held_up_one_core_of_a_host_counts_for_all_blocks_alike() -> None:
-    """Medians, and of the first worker alone, foretold trainings on a shared machine to be a fifth faster."""
+def test_delay_on_one_core_is_spread_over_all_blocks() -> None:
+    """Medians of the first worker alone overestimate throughput on a shared machine by about a fifth."""
     found = combine_measurements([[one_pass(1, 1)], [one_pass(1, 4)], [one_pass(1, 1)]], reduce_bytes_per_s=1e9)
     assert found.costs == one_pass(1.5, 1.5).costs
     assert combine_measurements([[one_pass(5, 5)]], reduce_bytes_per_s=None) == one_pass(5, 5)
@@ -153,39 +151,39 @@ def test_what_held_up_one_core_of_a_host_counts_for_all_blocks_alike() -> None:
         ([(0, 0)], [(0, 0)], 0.0),
     ],
 )
-def test_cores_differ_by_what_holds_up_one_of_them_and_not_the_other(first: Any, second: Any, spread: float) -> None:
+def test_core_spread_counts_only_delays_that_differ_between_cores(first: Any, second: Any, spread: float) -> None:
     found = combine_measurements(
         [[one_pass(*each) for each in passes] for passes in (first, second)], reduce_bytes_per_s=1e9
     )
     assert found.cores is not None and found.cores.spread == pytest.approx(spread, abs=1e-4)
 
 
-def test_the_loss_is_part_of_what_the_last_block_costs(tmp_path: Path) -> None:
-    """With a vocabulary of 30,000 words it takes a third as long as the head itself."""
+def test_last_block_cost_includes_the_loss(tmp_path: Path) -> None:
+    """With a vocabulary of 30,000 words the loss takes a third as long as the head itself."""
 
-    class Late(Classification):
+    class SlowLoss(Classification):
         def __call__(self, *given: Any) -> Any:
             time.sleep(0.02)
             return super().__call__(*given)
 
     settings = tiny_settings(tmp_path, measure=str(tmp_path / "p.json"))
     alone = StaticCollectives(join_world(None, timeout_s=60, directory=ROOT))
-    measure(settings, replace(tiny_task(), criterion=Late()), alone)
+    measure(settings, replace(tiny_task(), criterion=SlowLoss()), alone)
     assert read_profile_file(tmp_path / "p.json").costs[-1].forward_s > 0.02
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw", "lars", "lamb", "lbsgd", "adagrad", "signum"])
-def test_a_profile_has_the_time_of_the_commands_optimiser(tmp_path: Path, optimizer: str) -> None:
+def test_profile_times_the_configured_optimizer(tmp_path: Path, optimizer: str) -> None:
     found = device_costs(tiny_settings(tmp_path, optimizer=optimizer), tiny_task(), torch.device("cpu"), "w0")
     assert all(cost.update_s > 0 for cost in found.costs)
 
 
-def test_updates_that_servers_make_cost_a_worker_nothing(tmp_path: Path) -> None:
+def test_server_side_updates_cost_the_worker_no_time(tmp_path: Path) -> None:
     found = device_costs(tiny_settings(tmp_path, sync="dist_async"), tiny_task(), torch.device("cpu"), "w0")
     assert not any(cost.update_s for cost in found.costs)
 
 
-def test_the_allocator_knows_of_a_copy_that_a_kernel_makes_for_itself() -> None:
+def test_peak_allocated_bytes_includes_kernel_workspace() -> None:
     x = torch.rand(250_000)
     with LiveBytes(x) as live:
         x.median()
@@ -193,15 +191,15 @@ def test_the_allocator_knows_of_a_copy_that_a_kernel_makes_for_itself() -> None:
     assert peak_allocated_bytes(lambda: (x.median(), x.median()), x.device) == pytest.approx(x.nbytes, rel=0.01)
 
 
-def test_a_worker_that_is_a_thread_leaves_the_profiler_alone() -> None:
-    """Under --launcher threads it printed "ERROR: External init callback must run in same thread"."""
+def test_peak_allocated_bytes_skips_the_profiler_outside_the_main_thread() -> None:
+    """Outside the main thread, torch's profiler prints "External init callback must run in same thread"."""
     x = torch.rand(1000)
     with ThreadPoolExecutor(1) as worker:
         assert worker.submit(peak_allocated_bytes, x.median, x.device).result() == 0
 
 
 @pytest.mark.integration
-def test_heturun_profile_writes_what_the_training_would_read(tmp_path: Path) -> None:
+def test_heturun_profile_writes_a_valid_profile_without_training(tmp_path: Path) -> None:
     job = ["--dataset", "digits", "--placement", "2x1", "--pipeline", "1f1b", "--batch-size", "8"]
     train = [sys.executable, str(ROOT / "train_resnet.py"), *job]
     done = heturun("profile", "--out", "p.json", "--", *train, cwd=tmp_path)
@@ -214,24 +212,26 @@ def test_heturun_profile_writes_what_the_training_would_read(tmp_path: Path) -> 
 
 
 @pytest.mark.integration
-def test_a_profile_by_workers_that_are_threads_is_refused_at_once(tmp_path: Path) -> None:
-    """The one process waited for five minutes for the others, and ended in a traceback."""
+def test_heturun_profile_rejects_the_thread_launcher(tmp_path: Path) -> None:
+    """Otherwise the single process waits for the other workers until it times out."""
     train = [sys.executable, str(ROOT / "train_resnet.py"), "--dataset", "digits", "--placement", "1x2"]
     done = heturun("profile", "-w", "2", "--launcher", "threads", "--out", "p.json", "--", *train, cwd=tmp_path)
-    said = done.stdout + done.stderr
-    assert done.returncode == 2 and "give --launcher local" in said and "Traceback" not in said
+    output = done.stdout + done.stderr
+    assert done.returncode == 2 and "give --launcher local" in output and "Traceback" not in output
 
 
-def test_a_dry_run_says_what_is_needed_and_trains_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_dry_run_prints_the_memory_estimate_and_trains_nothing(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     run_here(tmp_path, dry_run=True)
-    said = capsys.readouterr().out
-    assert "by the shapes of tensors" in said and "activations" in said and list(tmp_path.iterdir()) == []
+    output = capsys.readouterr().out
+    assert "by the shapes of tensors" in output and "activations" in output and list(tmp_path.iterdir()) == []
 
 
-def test_a_run_that_is_known_not_to_fit_here_is_refused_and_of_another_host_nothing_is_said(
+def test_run_that_exceeds_local_memory_is_rejected_but_remote_hosts_are_not_judged(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its weights would fit, but a profile knows of activations."""
+    """The weights alone would fit, but the profile also records activation sizes."""
     file = tmp_path / "p.json"
     run_here(tmp_path, measure=str(file))
     measured = read_profile_file(file)
@@ -246,7 +246,7 @@ def test_a_run_that_is_known_not_to_fit_here_is_refused_and_of_another_host_noth
 
 
 def run_with_memory(folder: Path, monkeypatch: pytest.MonkeyPatch, nbytes: int, **values: Any) -> None:
-    """One update with 8 kB of weights, which by its shapes needs 2.6 MB, on a host that has so many bytes."""
+    """Run one update (8 kB of weights, 2.6 MB by the shape estimate) on a host with `nbytes` of memory."""
     monkeypatch.setattr("pipeline.train.profiling.memory_check.host_memory", lambda: nbytes)
     monkeypatch.setattr(memory_check, "give_back_freed_memory", lambda: True)  # which would slow all later tests
     run_here(folder, task={"train_size": 4096}, **{"batch_size": 4096, "microbatches": 1, "epochs": 1} | values)
@@ -261,19 +261,19 @@ def test_a_run_whose_activations_do_not_fit_is_refused_without_a_profile(
 
 
 @pytest.mark.parametrize(("nbytes", "values"), [(2_400_000, {}), (2_000_000, {"microbatches": 4})])
-def test_a_run_that_may_fit_begins(
+def test_run_that_may_fit_is_started(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nbytes: int, values: dict[str, int]
 ) -> None:
-    """Within the error of shapes, or in parts."""
+    """The run fits within the error margin of the shape estimate, or thanks to micro-batching."""
     run_with_memory(tmp_path, monkeypatch, nbytes, **values)
     assert (tmp_path / "out" / "summary.json").exists()
 
 
 @pytest.mark.parametrize(("nbytes", "scarce"), [(3_000_000, True), (6_000_000, False)])
-def test_a_run_that_fits_only_without_holes_in_its_heap_says_that_it_does_without(
+def test_run_with_scarce_memory_reports_that_it_returns_freed_memory(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, nbytes: int, scarce: bool
 ) -> None:
-    """A ResNet-50 that was told to need 779 MB took 1,186."""
+    """Heap fragmentation is significant: a ResNet-50 estimated at 779 MB can take 1,186 MB."""
     run_with_memory(tmp_path, monkeypatch, nbytes)
     assert ("give back what they free" in capsys.readouterr().out) == scarce
 
@@ -282,15 +282,15 @@ def test_a_run_that_fits_only_without_holes_in_its_heap_says_that_it_does_withou
     ("sync", "topology", "more"),
     [("parallel_choco", "torus", 2), ("motef", "complete", 2 * 13), ("d_psgd", "complete", 0), ("sgp", "social", 0)],
 )
-def test_every_neighbour_needs_memory(tmp_path: Path, sync: str, topology: str, more: int) -> None:
-    """But not where all take one mean, nor where there is no such graph of 16."""
+def test_sync_memory_grows_with_the_number_of_neighbours(tmp_path: Path, sync: str, topology: str, more: int) -> None:
+    """Except if all replicas compute one global mean, or the topology is undefined for 16 replicas."""
     ring, other = (
         sync_footprint(tiny_settings(tmp_path, sync=sync, topology=name), 16, moments=1) for name in ("ring", topology)
     )
     assert other.kept - ring.kept == pytest.approx(more)
 
 
-def test_a_run_whose_kernels_may_keep_less_than_shapes_tell_is_only_warned(
+def test_compiled_run_over_the_memory_estimate_only_warns(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pipeline.train.run.Trainer", lambda *given: sys.exit("it begins"))  # compiling takes long
@@ -299,8 +299,8 @@ def test_a_run_whose_kernels_may_keep_less_than_shapes_tell_is_only_warned(
     assert "this may not fit" in capsys.readouterr().out
 
 
-def test_what_a_synchroniser_remembers_counts_where_there_are_replicas(tmp_path: Path) -> None:
-    """MoTEF remembers six vectors as large as the weights, and was told to need three in all."""
+def test_synchroniser_state_is_counted_only_with_several_replicas(tmp_path: Path) -> None:
+    """MoTEF keeps six vectors as large as the weights."""
     task = tiny_task()
     costs = [BLOCK] * len(task.model.blocks)
 
@@ -313,19 +313,19 @@ def test_what_a_synchroniser_remembers_counts_where_there_are_replicas(tmp_path:
     assert copies(1) == 0 and copies(2) >= 6 + 3
 
 
-def test_a_gpu_that_is_too_small_only_for_what_is_exchanged_is_warned_of(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_too_small_only_for_communication_buffers_warns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory_check, "device_memory", lambda device: 1000)
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: "V100")
     world: Any = SimpleNamespace(stage=0, device=torch.device("cuda"), host="w0")
     needed = WorkerMemory(weights=200, versions=0, optimiser=200, gradients=200, activations=300, communication=1000)
-    with logged_lines() as said:
+    with logged_lines() as output:
         memory_check.check_fits([needed], world)
-        assert len(said) == 1 and said[0].startswith("this may not fit")
+        assert len(output) == 1 and output[0].startswith("this may not fit")
         with pytest.raises(UserError, match="V100 of w0 has 1000 B"):
             memory_check.check_fits([replace(needed, activations=500)], world)
 
 
-def test_a_small_run_does_not_wait_for_shapes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_run_skips_the_shape_based_estimate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "pipeline.train.profiling.memory_check.block_sizes", lambda *given, **more: pytest.fail("it waits")
     )
@@ -339,16 +339,18 @@ def test_a_small_run_does_not_wait_for_shapes(tmp_path: Path, monkeypatch: pytes
         ("bert", {"config": '{"num_hidden_layers": 2, "vocab_size": 200}', "seq_length": 512}),
     ],
 )
-def test_a_guess_of_activations_is_more_than_shapes_tell(name: str, options: dict[str, Any]) -> None:
+def test_guessed_activation_sizes_exceed_the_shape_estimate_by_less_than_tenfold(
+    name: str, options: dict[str, Any]
+) -> None:
     model = make_model(name, **options)
-    guessed, told = (
+    guessed, estimated = (
         sum(cost.activation_bytes or 0 for cost in sizes(model, batch=4) or ())
         for sizes in (guessed_sizes, block_sizes)
     )
-    assert told < guessed < 10 * told
+    assert estimated < guessed < 10 * estimated
 
 
-def test_a_profile_is_read_once_as_soon_as_it_is_there(tmp_path: Path) -> None:
+def test_profile_cache_reads_the_file_once_as_soon_as_it_exists(tmp_path: Path) -> None:
     file = tmp_path / "p.json"
     profile = ProfileCache(tiny_settings(tmp_path, profile=str(file)), tiny_task(), torch.device("cpu"))
     assert profile.costs() is None
@@ -360,7 +362,7 @@ def test_a_profile_is_read_once_as_soon_as_it_is_there(tmp_path: Path) -> None:
 
 @pytest.mark.integration
 @thorough
-def test_a_dry_run_of_heturun_asks_the_training_for_its_memory(tmp_path: Path) -> None:
+def test_heturun_dry_run_prints_the_scripts_memory_estimate(tmp_path: Path) -> None:
     train = [sys.executable, str(ROOT / "train_resnet.py"), "--dataset", "digits", "--placement", "2x1"]
     looked = heturun("-w", "2", "--dry-run", *train, "--partition", "4,4", cwd=tmp_path)
     assert looked.returncode == 0 and "by the shapes of tensors" in looked.stdout, looked.stdout + looked.stderr
@@ -373,19 +375,19 @@ BLOCK = BlockCost("b", 1.0, 2.0, output_bytes=10, parameter_bytes=1000, activati
 
 
 def memories(schedule: str, stages: int, block: BlockCost = BLOCK, **known: Any) -> list[WorkerMemory]:
-    """Of every worker of a pipeline of stages of two blocks."""
+    """Estimate the memory of every worker of a pipeline with two blocks per stage."""
     shape = PipelineSpec(stages=stages, **known)
     costs, counts = [block] * 2 * stages, [2] * stages
     workers = range(shape.workers)
     return [estimate_memory(costs, counts, SCHEDULES[schedule], shape, worker, input_bytes=10) for worker in workers]
 
 
-def test_older_versions_are_kept_by_pipedream_alone_and_by_early_stages_more() -> None:
+def test_only_pipedream_stashes_weights_and_earlier_stages_stash_more() -> None:
     assert [each.versions for each in memories("pipedream", 4)] == [6000, 4000, 2000, 0]
     assert [each.versions for each in memories("1f1b", 4, microbatches=8)] == [0] * 4
 
 
-def test_gpipe_keeps_all_micro_batches_and_1f1b_as_many_as_there_are_stages_behind() -> None:
+def test_gpipe_keeps_all_micro_batches_and_1f1b_one_per_remaining_stage() -> None:
     one = 10 + 2 * 30  # the inputs, and two blocks
     for name, in_flight in (("gpipe", [8] * 4), ("1f1b", [4, 3, 2, 1])):
         found = memories(name, 4, replace(BLOCK, parameter_bytes=0, workspace_bytes=0), microbatches=8)
@@ -393,36 +395,36 @@ def test_gpipe_keeps_all_micro_batches_and_1f1b_as_many_as_there_are_stages_behi
 
 
 @pytest.mark.parametrize(("activations", "copies"), [(100_000, 3), (30, 9)])
-def test_what_a_stop_needs_does_not_lie_beside_activations(activations: int, copies: int) -> None:
+def test_sync_point_buffers_and_activations_are_not_counted_together(activations: int, copies: int) -> None:
     block = replace(BLOCK, activation_bytes=activations)
     found = estimate_memory([block], [1], SCHEDULES["gpipe"], PipelineSpec(stages=1), 0, footprint=Footprint(3, 4, 9))
     assert found.communication == copies * found.weights and bool(found.activations) == (copies == 3)
 
 
-def test_a_tied_parameter_is_trained_once_and_sent_between_two_workers() -> None:
-    """BERT on one stage was told to need a quarter more than it does."""
+def test_tied_parameter_has_one_optimizer_state_and_buffers_on_both_workers() -> None:
+    """Counting it twice overestimates BERT on one stage by a quarter."""
     config = '{"hidden_size": 8, "num_attention_heads": 2, "num_hidden_layers": 1, "vocab_size": 200}'
     model = make_model("bert", config=config)
     costs, embeddings = guessed_sizes(model, batch=1), 200 * 8 * 4
     assert costs[0].largest_bytes >= embeddings, "a guess, too, knows what a summed gradient takes"
     weights = sum(cost.parameter_bytes for cost in costs) - embeddings
-    told = partial(estimate_memory, costs, schedule=SCHEDULES["gpipe"], moments=2, tied=tied_size(model))
-    alone = told([3], shape=PipelineSpec(stages=1), worker=0)
+    estimated = partial(estimate_memory, costs, schedule=SCHEDULES["gpipe"], moments=2, tied=tied_size(model))
+    alone = estimated([3], shape=PipelineSpec(stages=1), worker=0)
     assert (alone.weights, alone.optimiser, alone.communication) == (weights, 2 * weights, 0)
-    owner, borrower = (told([2, 1], shape=PipelineSpec(stages=2), worker=worker) for worker in (0, 1))
+    owner, borrower = (estimated([2, 1], shape=PipelineSpec(stages=2), worker=worker) for worker in (0, 1))
     assert owner.weights + borrower.weights == weights + embeddings
     assert owner.optimiser + borrower.optimiser == alone.optimiser
     assert owner.communication == borrower.communication == embeddings
 
 
 @pytest.mark.parametrize(("microbatches", "more"), [(1, 0), (2, 700)])
-def test_a_gradient_that_is_added_to_an_earlier_one_lies_beside_it(microbatches: int, more: int) -> None:
+def test_gradient_accumulation_needs_a_temporary_for_the_largest_parameter(microbatches: int, more: int) -> None:
     blocks = (replace(BLOCK, largest_bytes=largest) for largest in (0, 700))
     small, large = (memories("1f1b", 1, block, microbatches=microbatches)[0].total for block in blocks)
     assert large - small == more
 
 
-def test_an_uneven_cut_needs_memory_where_the_blocks_are() -> None:
+def test_memory_follows_the_blocks_of_an_uneven_partition() -> None:
     shape = PipelineSpec(stages=2, microbatches=2)
     small, large = (estimate_memory([BLOCK] * 8, [1, 7], SCHEDULES["gpipe"], shape, worker) for worker in (0, 1))
     assert (small.weights, large.weights) == (1000, 7000) and large.total > 6 * small.total
@@ -444,7 +446,7 @@ def test_recomputation_needs_no_more_memory_for_activations(schedule: str) -> No
 WIDE = {"inputs": 2048, "width": 2048, "depth": 8, "num_classes": 8}
 MANY = {"model": "mlp", "options": {**WIDE, "inputs": 64, "width": 64}, "batch": 100_000, "counts": [3, 5]}
 HEAVY = {"model": "mlp", "options": WIDE, "batch": 8, "counts": [3, 3, 2]}
-PICTURES = {"num_classes": 10, "stem": "cifar", "image_size": 32}
+IMAGE_OPTIONS = {"num_classes": 10, "stem": "cifar", "image_size": 32}
 
 
 @pytest.mark.integration
@@ -455,13 +457,13 @@ PICTURES = {"num_classes": 10, "stem": "cifar", "image_size": 32}
         {**MANY, "schedule": "1f1b", "microbatches": 3, "worker": 0},
         {**MANY, "schedule": "gpipe", "microbatches": 3, "worker": 1},
         {**HEAVY, "schedule": "pipedream", "microbatches": 1, "worker": 0},
-        {"model": "resnet18", "options": PICTURES, "batch": 32, "counts": [3, 7], "schedule": "gpipe",
+        {"model": "resnet18", "options": IMAGE_OPTIONS, "batch": 32, "counts": [3, 7], "schedule": "gpipe",
          "microbatches": 2, "worker": 1},
     ],
 )  # fmt: skip
-def test_a_worker_needs_what_it_was_told_within_a_twentieth(job: dict[str, Any]) -> None:
-    """Messages on their way are left out: its neighbours here are made up."""
-    memory = {"MALLOC_MMAP_THRESHOLD_": "65536", "MALLOC_TRIM_THRESHOLD_": "65536"}  # what is freed is given back
+def test_memory_estimate_is_within_five_percent_of_the_measured_peak(job: dict[str, Any]) -> None:
+    """In-flight messages are not counted, because the neighbouring stages are faked."""
+    memory = {"MALLOC_MMAP_THRESHOLD_": "65536", "MALLOC_TRIM_THRESHOLD_": "65536"}  # return freed memory to the OS
     command = [sys.executable, str(ROOT / "tests/helpers/peak_memory.py"), json.dumps(job)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, env=clean_environment(**memory))
     assert done.returncode == 0, done.stderr
@@ -476,7 +478,7 @@ def test_a_worker_needs_what_it_was_told_within_a_twentieth(job: dict[str, Any])
         ("bert", {"config": '{"hidden_size": 8, "num_attention_heads": 2, "num_hidden_layers": 1, "vocab_size": 20}'}),
     ],
 )
-def test_sizes_are_the_same_whether_anything_is_computed_or_not(name: str, options: dict[str, Any]) -> None:
+def test_shape_based_sizes_match_profiled_sizes(name: str, options: dict[str, Any]) -> None:
     model, criterion = make_model(name, **options), BertPretraining() if name == "bert" else Classification()
     labels = torch.tensor([1, 0])
     targets = (torch.full((2, 128), 3), labels) if name == "bert" else (labels,)
@@ -486,6 +488,6 @@ def test_sizes_are_the_same_whether_anything_is_computed_or_not(name: str, optio
 
     profiled = partial(profile_blocks, model, batch=2, device="cpu", clock=lambda: 0.0, repeats=1, warmup=0)
     assert block_sizes(model, batch=2) == [replace(cost, forward_s=0.0, backward_s=0.0) for cost in profiled()]
-    told, measured = block_sizes(model, batch=2, loss=loss), profiled(loss=loss)
-    assert told is not None and told[-1].activation_bytes == measured[-1].activation_bytes
-    assert told[-1].workspace_bytes == pytest.approx(measured[-1].workspace_bytes, rel=0.1)
+    estimated, measured = block_sizes(model, batch=2, loss=loss), profiled(loss=loss)
+    assert estimated is not None and estimated[-1].activation_bytes == measured[-1].activation_bytes
+    assert estimated[-1].workspace_bytes == pytest.approx(measured[-1].workspace_bytes, rel=0.1)

@@ -1,5 +1,7 @@
-"""The models for small images: as many weights as their papers' and bearpaw's, the same numbers as plain modules of
-torch and torchvision, and the same training however they are cut."""
+"""CIFAR model zoo: parameter counts, equivalence with plain torch modules, and training under any partition.
+
+The expected counts are those of the papers and of bearpaw's implementations.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +54,7 @@ PARAMETERS = {  # for 10 and for 100 classes
     "resnext-29-8x64": (34_426_698, 34_518_948),
     "resnext-29-16x64": (68_155_210, 68_247_460),
 }
-SMALL = {  # the least of each family, with all that can be asked of it
+SMALL = {  # the smallest model of each family, with each of its options
     "resnet8": {},
     "resnet8 of group norms": {"norm": "group"},
     "resnet11-bottleneck": {},
@@ -85,14 +87,14 @@ def num_weights(block: Block) -> int:
 
 
 @pytest.mark.parametrize("name", PARAMETERS)
-def test_there_are_as_many_weights_as_the_reference_has(name: str) -> None:
+def test_parameter_count_matches_the_reference_implementation(name: str) -> None:
     ten, hundred = (make_model(name, num_classes=classes).blocks for classes in (10, 100))
     body = sum(map(num_weights, ten[:-1]))
     assert (body + num_weights(ten[-1]), body + num_weights(hundred[-1])) == PARAMETERS[name]
 
 
-def he(tensor: Tensor) -> float:
-    """The deviation of a convolution's first weights: the root of 2 / (height x width x channels out)."""
+def he_std(tensor: Tensor) -> float:
+    """Return the standard deviation of He initialisation: sqrt(2 / (height x width x output channels))."""
     return math.sqrt(2 / (tensor.shape[0] * tensor.shape[2] * tensor.shape[3]))
 
 
@@ -100,23 +102,23 @@ def he(tensor: Tensor) -> float:
     "name",
     ["resnet20", "resnet29-bottleneck", "wrn-16-2", "vgg11_bn", "densenet-bc-22-8", "preresnet20", "resnext-11-2x4"],
 )
-def test_convolutions_begin_as_he_et_al_have_them(name: str) -> None:
+def test_convolutions_use_he_initialisation(name: str) -> None:
     model = make_model(name)
     kernels = {
         name: value for name, value in full_state(model, list(build_whole(model, 0).links)).items() if value.dim() == 4
     }
     assert kernels
     for name, kernel in kernels.items():
-        assert float(kernel.std()) == pytest.approx(he(kernel), rel=4 / math.sqrt(kernel.numel())), name
+        assert float(kernel.std()) == pytest.approx(he_std(kernel), rel=4 / math.sqrt(kernel.numel())), name
 
 
-# ---------------------------------------------------------------- the same numbers as plain modules
+# ---------------------------------------------------------------- equivalence with plain modules
 
 
 def torchvisions_resnet(
     kind: type[BasicBlock] | type[Bottleneck], count: int, *, planes: int = 16, **shape: int
 ) -> nn.Module:
-    """torchvision's own ResNet, whose layers are made anew: three, and as wide as asked."""
+    """Build torchvision's ResNet with three layers of the given width."""
     plain = ResNet(kind, [1, 1, 1, 1], **shape)
     plain.inplanes = planes
     plain.conv1 = nn.Conv2d(3, planes, 3, padding=1, bias=False)
@@ -129,7 +131,7 @@ def torchvisions_resnet(
 
 
 class PlainPreActivated(nn.Module):
-    """As in figure 4e of the paper, written out."""
+    """Pre-activation residual block, as in figure 4e of He et al., "Identity Mappings in Deep Residual Networks"."""
 
     def __init__(self, inputs: int, outputs: int, stride: int) -> None:
         super().__init__()
@@ -161,7 +163,7 @@ class PlainPreActivatedBottleneck(nn.Module):
 
 
 class PlainWideBlock(nn.Module):
-    """As in the paper, written out."""
+    """Residual block as in Zagoruyko and Komodakis, "Wide Residual Networks"."""
 
     def __init__(self, inputs: int, outputs: int, stride: int) -> None:
         super().__init__()
@@ -177,33 +179,35 @@ class PlainWideBlock(nn.Module):
         return y + (x if self.project is None else self.project(active))
 
 
-def activated_last(channels: int, *blocks: nn.Module) -> nn.Module:
-    """A net of such blocks, which give so many channels."""
+def preactivation_net(channels: int, *blocks: nn.Module) -> nn.Module:
+    """Build a pre-activation network from `blocks`, whose output has `channels` channels."""
     rest = [nn.BatchNorm2d(channels), nn.ReLU(), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(channels, 5)]
     return nn.Sequential(nn.Conv2d(3, 16, 3, padding=1, bias=False), *blocks, *rest)
 
 
 def plain_wide_resnet() -> nn.Module:
-    return activated_last(128, PlainWideBlock(16, 32, 1), PlainWideBlock(32, 64, 2), PlainWideBlock(64, 128, 2))
+    return preactivation_net(128, PlainWideBlock(16, 32, 1), PlainWideBlock(32, 64, 2), PlainWideBlock(64, 128, 2))
 
 
 def plain_preresnet() -> nn.Module:
-    return activated_last(64, PlainPreActivated(16, 16, 1), PlainPreActivated(16, 32, 2), PlainPreActivated(32, 64, 2))
+    return preactivation_net(
+        64, PlainPreActivated(16, 16, 1), PlainPreActivated(16, 32, 2), PlainPreActivated(32, 64, 2)
+    )
 
 
 def plain_bottlenecks() -> nn.Module:
     kind = PlainPreActivatedBottleneck
-    return activated_last(256, kind(16, 16, 1), kind(64, 32, 2), kind(128, 64, 2))
+    return preactivation_net(256, kind(16, 16, 1), kind(64, 32, 2), kind(128, 64, 2))
 
 
 def torchvisions_vgg(layout: str, *, batch_norm: bool) -> nn.Module:
-    """Its convolutions, and one linear layer for all three."""
+    """Build torchvision's VGG features with one linear layer in place of its three."""
     features = make_layers(cfgs[layout], batch_norm=batch_norm)
     return nn.Sequential(OrderedDict(features=features, flatten=nn.Flatten(), classifier=nn.Linear(512, 5)))
 
 
 def plain_alexnet() -> nn.Module:
-    """Of images of 32 x 32, as it is written in the reference: nothing is left to be averaged."""
+    """Build the reference AlexNet for 32 x 32 images, which needs no average pooling."""
     return nn.Sequential(
         nn.Conv2d(3, 64, kernel_size=11, stride=4, padding=5), nn.ReLU(), nn.MaxPool2d(2),
         nn.Conv2d(64, 192, kernel_size=5, padding=2), nn.ReLU(), nn.MaxPool2d(2),
@@ -215,7 +219,7 @@ def plain_alexnet() -> nn.Module:
 
 
 def torchvisions_densenet() -> nn.Module:
-    """With a stem for small images, and three blocks."""
+    """Build torchvision's DenseNet with three blocks and a stem for small images."""
     plain = DenseNet(growth_rate=4, block_config=(2, 2, 2), num_init_features=8, num_classes=5)
     plain.features.conv0 = nn.Conv2d(3, 8, 3, padding=1, bias=False)
     plain.features.norm0 = plain.features.relu0 = plain.features.pool0 = nn.Identity()
@@ -260,7 +264,7 @@ def test_weights_have_torchvisions_names(kind: str) -> None:
     assert state.keys() == PLAIN[kind]().state_dict().keys()
 
 
-# ---------------------------------------------------------------- however they are cut
+# ---------------------------------------------------------------- partitioned training
 
 
 @pytest.mark.parametrize("kind", SMALL)
@@ -284,14 +288,14 @@ def test_no_block_writes_to_its_input(kind: str) -> None:
 # ---------------------------------------------------------------- DenseNet's memory
 
 
-def kept_and_learnt(
+def saved_bytes_and_gradients(
     name: str, *, memory_efficient: bool, frozen: str = "none", autocast: bool = False
 ) -> tuple[int, list[Tensor | None]]:
-    """Bytes that a forward keeps for the backward, and all gradients and running statistics after it."""
+    """Return the bytes saved for backward, and all gradients and running statistics after it."""
     whole = build_whole(make_model(name, num_classes=5, memory_efficient=memory_efficient), 0)
     for parameter_name, parameter in whole.named_parameters():
         parameter.requires_grad_(frozen not in parameter_name)
-    kept: dict[int, Tensor] = {}  # by where they lie: many are kept more than once
+    kept: dict[int, Tensor] = {}  # keyed by address, because many tensors are saved more than once
 
     def keep(tensor: Tensor) -> Tensor:
         kept[tensor.data_ptr()] = tensor
@@ -309,18 +313,19 @@ def kept_and_learnt(
 
 
 @pytest.mark.parametrize("options", [{}, {"autocast": True}, {"frozen": "norm1"}, {"frozen": "conv"}], ids=str)
-def test_a_memory_efficient_densenet_learns_the_same(options: dict[str, Any]) -> None:
-    _, usual = kept_and_learnt("densenet-bc-16-4", memory_efficient=False, **options)
-    _, again = kept_and_learnt("densenet-bc-16-4", memory_efficient=True, **options)
+def test_memory_efficient_densenet_has_identical_gradients_and_statistics(options: dict[str, Any]) -> None:
+    _, usual = saved_bytes_and_gradients("densenet-bc-16-4", memory_efficient=False, **options)
+    _, again = saved_bytes_and_gradients("densenet-bc-16-4", memory_efficient=True, **options)
     for ours, theirs in zip(again, usual, strict=True):
         assert (ours is None and theirs is None) or torch.equal(ours, theirs)
 
 
-def test_what_a_memory_efficient_densenet_keeps_grows_with_its_layers_and_not_with_their_square() -> None:
+def test_memory_efficient_densenet_activations_grow_linearly_with_depth() -> None:
     def growth(*, memory_efficient: bool) -> float:
-        """Of what is kept, where there are four times as many layers."""
+        """Return the factor by which saved activations grow with four times as many layers."""
         few, many = (
-            kept_and_learnt(f"densenet-bc-{depth}-4", memory_efficient=memory_efficient)[0] for depth in (22, 76)
+            saved_bytes_and_gradients(f"densenet-bc-{depth}-4", memory_efficient=memory_efficient)[0]
+            for depth in (22, 76)
         )
         return many / few
 
@@ -333,7 +338,7 @@ def test_what_a_memory_efficient_densenet_keeps_grows_with_its_layers_and_not_wi
 @pytest.mark.parametrize(
     "name", ["resnet19", "resnet2", "resnet020", "resnet163-bottleneck", "choco-resnet18", "wrn-27-10", "wrn-28"]
 )
-def test_a_depth_that_no_member_of_the_family_has_is_refused(name: str) -> None:
+def test_invalid_depth_for_a_model_family_is_rejected(name: str) -> None:
     with pytest.raises(UserError, match=f"unknown model '{name}'; choose from .*'resnet20'"):
         make_model(name)
 
@@ -343,7 +348,7 @@ def test_an_unknown_norm_is_refused() -> None:
         make_model("resnet20", norm="layer")
 
 
-def test_group_norms_see_one_sample_at_a_time() -> None:
+def test_group_norm_output_is_independent_of_the_rest_of_the_batch() -> None:
     whole = build_whole(small("resnet8 of group norms"), 0)
     (inputs,), _ = images(0)
     torch.testing.assert_close(whole(inputs), torch.cat([whole(one) for one in inputs.split(1)]))

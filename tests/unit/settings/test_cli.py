@@ -1,4 +1,4 @@
-"""The command line is a contract: the reference's defaults, one-line errors, no torch."""
+"""The training command line: SDPipe's defaults, one-line errors, and parsing without importing torch."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from pipeline.sync.config import GossipConfig
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def complaint(capsys: pytest.CaptureFixture[str], *argv: str, parse=parse_resnet) -> str:
-    """What a wrong command line prints: exactly one line on stderr, with exit status 2."""
+def usage_error(capsys: pytest.CaptureFixture[str], *argv: str, parse=parse_resnet) -> str:
+    """Parse an invalid command line and return its error: exactly one line on stderr, with exit status 2."""
     with pytest.raises(SystemExit) as ended:
         parse(list(argv))
     assert ended.value.code == 2
@@ -34,7 +34,7 @@ def complaint(capsys: pytest.CaptureFixture[str], *argv: str, parse=parse_resnet
     return err
 
 
-def test_an_empty_resnet_line_is_the_references() -> None:
+def test_resnet_defaults_match_sdpipe() -> None:
     settings = parse_resnet([])
     assert settings == Settings()
     reference = {
@@ -50,13 +50,13 @@ def test_an_empty_resnet_line_is_the_references() -> None:
     assert settings.warmup_updates(390) == 390
 
 
-def test_choco_may_be_asked_for_in_its_own_words() -> None:
+def test_chocosgd_option_names_are_accepted_as_aliases() -> None:
     assert parse_resnet(["--sync", "choco", "--comm-op", "sign"]) == parse_resnet(
         ["--sync", "parallel_choco", "--compressor", "sign"]
     )
 
 
-def test_an_empty_bert_line_is_the_references() -> None:
+def test_bert_defaults_match_sdpipe() -> None:
     settings = parse_bert([])
     assert settings == default_settings("bert")
     reference = {
@@ -77,7 +77,7 @@ def test_an_empty_bert_line_is_the_references() -> None:
     assert settings.warmup_updates(100) == 2000
 
 
-def test_the_papers_command_is_understood() -> None:
+def test_command_line_from_the_sdpipe_paper_parses() -> None:
     line = "--batch-size 64 --model resnet50 --dataset imagenet --learning-rate 0.01 --epochs 1"
     settings = parse_resnet(line.split())
     assert (settings.batch_size, settings.model, settings.learning_rate) == (64, "resnet50", 0.01)
@@ -104,20 +104,20 @@ def test_every_option_reaches_its_field() -> None:
     assert settings.warmup_updates(100) == 7 and settings.compile and settings.validate_every == 0
 
 
-def test_adamws_numbers_are_options() -> None:
+def test_adam_betas_and_eps_are_configurable() -> None:
     assert parse_bert([]).adam_betas == (0.9, 0.999)
     settings = parse_bert(["--adam-betas", "0.9,0.98", "--adam-eps", "1e-6"])
     assert (settings.adam_betas, settings.adam_eps) == ((0.9, 0.98), 1e-6)
     assert "| `--adam-betas` | 0.9,0.999 |" in flags_as_markdown()
 
 
-def test_an_unknown_option_names_the_nearest(capsys: pytest.CaptureFixture[str]) -> None:
-    assert "did you mean --microbatches?" in complaint(capsys, "--microbatch", "4")
-    assert "did you mean --learning-rate?" in complaint(capsys, "--learning_rate=0.1")
+def test_unknown_option_suggests_the_closest(capsys: pytest.CaptureFixture[str]) -> None:
+    assert "did you mean --microbatches?" in usage_error(capsys, "--microbatch", "4")
+    assert "did you mean --learning-rate?" in usage_error(capsys, "--learning_rate=0.1")
 
 
-def test_an_option_that_does_not_exist_is_refused_with_the_nearest_one(capsys: pytest.CaptureFixture[str]) -> None:
-    assert "unknown option --preducee; did you mean --preduce?" in complaint(capsys, "--preducee")
+def test_misspelt_switch_is_rejected_with_a_suggestion(capsys: pytest.CaptureFixture[str]) -> None:
+    assert "unknown option --preducee; did you mean --preduce?" in usage_error(capsys, "--preducee")
 
 
 @pytest.mark.parametrize(
@@ -143,7 +143,7 @@ def test_an_option_that_does_not_exist_is_refused_with_the_nearest_one(capsys: p
 def test_contradictory_options_of_replicas_are_refused(
     capsys: pytest.CaptureFixture[str], line: str, expected: str
 ) -> None:
-    assert expected in complaint(capsys, *line.split())
+    assert expected in usage_error(capsys, *line.split())
 
 
 def test_adpsgd_with_preduce_means_adpsgd() -> None:
@@ -152,10 +152,10 @@ def test_adpsgd_with_preduce_means_adpsgd() -> None:
     assert parse_resnet([]).synchroniser == "allreduce"
 
 
-def test_options_of_bert_are_no_options_of_resnet(capsys: pytest.CaptureFixture[str]) -> None:
+def test_task_specific_options_are_unknown_to_the_other_task(capsys: pytest.CaptureFixture[str]) -> None:
     assert parse_bert(["--untied"]).untied
-    assert "unknown option --untied" in complaint(capsys, "--untied")
-    assert "unknown option --channels-last" in complaint(capsys, "--channels-last", parse=parse_bert)
+    assert "unknown option --untied" in usage_error(capsys, "--untied")
+    assert "unknown option --channels-last" in usage_error(capsys, "--channels-last", parse=parse_bert)
 
 
 @pytest.mark.parametrize(
@@ -202,10 +202,10 @@ def test_options_of_bert_are_no_options_of_resnet(capsys: pytest.CaptureFixture[
         ("stray", "unknown argument stray; --help lists the options"),
     ],
 )
-def test_a_wrong_value_is_one_line_with_the_remedy(
+def test_invalid_value_gives_a_one_line_error_with_a_remedy(
     capsys: pytest.CaptureFixture[str], line: str, expected: str
 ) -> None:
-    assert expected in complaint(capsys, *line.split())
+    assert expected in usage_error(capsys, *line.split())
 
 
 def test_settings_are_checked_and_frozen_without_the_command_line() -> None:
@@ -215,7 +215,7 @@ def test_settings_are_checked_and_frozen_without_the_command_line() -> None:
         Settings().epochs = 3  # type: ignore[misc]
 
 
-def test_workers_hold_two_stages_where_they_are_interleaved_and_one_elsewhere() -> None:
+def test_stages_per_worker_defaults_to_two_only_for_interleaved() -> None:
     assert [Settings(pipeline=name).num_stages_per_worker for name in SCHEDULES] == [1, 1, 2, 1, 1, 1]
     assert Settings(pipeline="interleaved", stages_per_worker=3).num_stages_per_worker == 3
     assert Settings(pipeline="1f1b", stages_per_worker=1).num_stages_per_worker == 1
@@ -299,7 +299,7 @@ def test_parsing_imports_no_torch() -> None:
 
 
 @pytest.mark.integration
-def test_no_garbage_is_looked_for_until_arguments_are_read() -> None:
+def test_pause_gc_suspends_collection_until_arguments_are_parsed() -> None:
     script = (
         "import gc; usual = gc.get_threshold(); from pipeline.cli import parse_resnet; parse_resnet([]); "
         "assert gc.get_threshold() == usual and not gc.get_freeze_count(); "  # neither importing nor parsing alone
@@ -311,14 +311,14 @@ def test_no_garbage_is_looked_for_until_arguments_are_read() -> None:
 
 
 @pytest.mark.integration
-def test_a_step_is_not_held_up_by_a_look_through_all_that_was_loaded(tmp_path: Path) -> None:
-    """It took 60 ms, in some step of every worker's, and the others waited."""
+def test_startup_objects_are_frozen_out_of_gc_during_training(tmp_path: Path) -> None:
+    """A full collection over all imported objects takes about 60 ms, during which the other workers wait."""
     (tmp_path / "mine.py").write_text(
         "import gc\nfrom torch import nn\n\nclass Looks(nn.Flatten):\n    def forward(self, x):\n"
         "        print('looked through:', len(gc.get_objects()))\n        return super().forward(x)\n\n"
         "def net(num_classes):\n    return [Looks, lambda: nn.Linear(3 * 32 * 32, num_classes)]\n"
     )
-    words = [
+    arguments = [
         "--model",
         "mine.py:net",
         "--dataset",
@@ -330,29 +330,29 @@ def test_a_step_is_not_held_up_by_a_look_through_all_that_was_loaded(tmp_path: P
         "--max-steps",
         "2",
     ]
-    command = [sys.executable, str(ROOT / "train_resnet.py"), *words]
+    command = [sys.executable, str(ROOT / "train_resnet.py"), *arguments]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100)
     counts = [int(line.split(": ")[1]) for line in done.stdout.splitlines() if line.startswith("looked through")]
     assert counts and max(counts[-2:]) < 20_000, done.stdout + done.stderr
 
 
 @pytest.mark.integration
-def test_a_process_that_has_trained_ends_without_a_look_through_all_that_is_left(tmp_path: Path) -> None:
-    """Python's last collections find nothing to look at; of 32 workers in one process they took seconds."""
-    words = ["train_resnet.py", "--emulate", "1,1", "--placement", "1x1", "--pipeline", "dp", "--dry-run"]
+def test_objects_are_frozen_out_of_gc_before_exit(tmp_path: Path) -> None:
+    """With 32 workers in one process, the collections at interpreter exit would take seconds."""
+    arguments = ["train_resnet.py", "--emulate", "1,1", "--placement", "1x1", "--pipeline", "dp", "--dry-run"]
     code = (
         "import atexit, gc, runpy, sys; atexit.register(lambda: print(len(gc.get_objects()) < 1000)); "
-        f"sys.argv = {words}; sys.path.insert(0, {str(ROOT)!r}); "
-        f"runpy.run_path({str(ROOT / words[0])!r}, run_name='__main__')"
+        f"sys.argv = {arguments}; sys.path.insert(0, {str(ROOT)!r}); "
+        f"runpy.run_path({str(ROOT / arguments[0])!r}, run_name='__main__')"
     )
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, timeout=100)
     assert done.stdout.splitlines()[-1] == "True", done.stdout + done.stderr
 
 
-def test_settings_are_json_and_come_back_from_it() -> None:
+def test_settings_round_trip_through_json() -> None:
     """JSON has no number for infinity."""
-    words = "--pipeline hetpipe --staleness inf --lr-schedule step --lr-milestones 3,5"
-    settings = parse_resnet(words.split())
+    arguments = "--pipeline hetpipe --staleness inf --lr-schedule step --lr-milestones 3,5"
+    settings = parse_resnet(arguments.split())
     text = json.dumps(settings.to_values(), allow_nan=False)
     assert from_values(Settings, json.loads(text)) == settings and settings.staleness == math.inf
     with pytest.raises(UserError, match="settings of another version: staleness"):

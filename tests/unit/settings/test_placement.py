@@ -1,4 +1,4 @@
-"""Layouts: rows are stages, columns pipelines, and every mistake is one line with its remedy."""
+"""Placement layouts (rows are stages, columns are pipelines): loading, validation and error messages."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ def write(directory: Path, text: str, name: str = "device_list.py") -> Path:
 
 
 @pytest.mark.parametrize("name", SHAPES)
-def test_every_layout_of_the_list_has_the_shape_in_its_name(name: str) -> None:
+def test_built_in_layouts_have_the_expected_shape(name: str) -> None:
     placement = load_placement(name, directory=ROOT)
     assert (placement.num_stages, placement.num_pipelines) == SHAPES[name]
     assert len({worker.device for worker in placement.workers()}) == placement.size
 
 
-def test_the_default_is_the_references_four_by_four() -> None:
+def test_default_layout_is_sdpipes_four_by_four() -> None:
     placement = load_placement(None, directory=ROOT)
     assert placement.name == "pipe_4_4"
     assert [str(worker.device) for worker in placement.workers()[4:8]] == ["w0:gpu4", "w0:gpu5", "w0:gpu6", "w0:gpu7"]
@@ -63,14 +63,14 @@ def test_equal_adjacent_rows_are_one_stage_and_others_are_not() -> None:
     assert load_placement("pipe_8_2", directory=ROOT).rows_per_stage == (2, 2)
 
 
-def test_a_layout_survives_its_json() -> None:
+def test_layout_round_trips_through_json() -> None:
     placement = layout([gpu(0, shared=True), rgpu("node.with.dots", 1)], [gpu(0, shared=True), rcpu("fe80::1", 2)])
     again = Placement.from_json(placement.to_json())
     assert again == placement
     assert again.rows[0][0].shared
 
 
-def test_one_cpu_may_hold_many_workers_but_a_gpu_must_say_so() -> None:
+def test_workers_may_share_a_cpu_but_a_gpu_only_if_marked_shared() -> None:
     assert layout([cpu(0), cpu(0)]).num_pipelines == 2
     assert layout([gpu(0, shared=True)], [cpu(0)], [gpu(0, shared=True)]).num_stages == 3
     with pytest.raises(UserError, match=r"localhost:gpu0 is used by 2 workers; .*gpu\(0, shared=True\)"):
@@ -91,7 +91,7 @@ def test_a_device_needs_a_number_and_a_host() -> None:
         rgpu("", 1)
 
 
-def test_localhost_is_the_only_host_of_a_cluster_whatever_its_name() -> None:
+def test_localhost_resolves_to_the_only_host_of_a_cluster() -> None:
     placement = layout([cpu(0), cpu(1)])
     check(placement, {"node7.example.org": HostLimits(2)})
     assert placement.on_cluster(["node7.example.org"]).hosts == ("node7.example.org",)
@@ -99,7 +99,7 @@ def test_localhost_is_the_only_host_of_a_cluster_whatever_its_name() -> None:
         check(placement, TWO_HOSTS)
 
 
-def test_an_unknown_host_is_answered_with_the_hosts_and_the_layouts_that_fit() -> None:
+def test_unknown_host_error_lists_the_hosts_and_the_layouts_that_fit() -> None:
     placement = load_placement("pipe_4_4", directory=ROOT)
     with pytest.raises(UserError) as caught:
         check(placement, {"localhost": HostLimits(4)})
@@ -113,13 +113,13 @@ def test_more_devices_than_workers_are_refused() -> None:
         check(layout([rcpu("w1", 0), rcpu("w1", 1)]), {"w1": HostLimits(1)})
 
 
-def test_a_gpu_beyond_the_hosts_is_refused_if_their_number_is_known() -> None:
+def test_gpu_index_out_of_range_is_rejected_if_the_gpu_count_is_known() -> None:
     check(layout([rgpu("w0", 9)]), {"w0": HostLimits(1)})
     with pytest.raises(UserError, match=r"uses w0:gpu2, but the cluster file gives w0 gpus: 2 \(gpu0 to gpu1\)"):
         check(layout([rgpu("w0", 2)]), {"w0": HostLimits(1, 2)})
 
 
-def test_another_file_may_be_named_and_may_import_its_neighbours(tmp_path: Path) -> None:
+def test_layout_loads_from_a_custom_file_that_imports_sibling_modules(tmp_path: Path) -> None:
     write(tmp_path, "base_row_of_test = [cpu(5)]", name="neighbour_of_test.py")
     file = write(tmp_path, "from neighbour_of_test import base_row_of_test\ntwo = [base_row_of_test]", name="my.py")
     assert str(load_placement(f"{file}:two", directory=ROOT).rows[0][0]) == "localhost:cpu5"
@@ -141,7 +141,9 @@ def test_another_file_may_be_named_and_may_import_its_neighbours(tmp_path: Path)
         ("b = [[gpu(0)]]", "other.py", r"there is no file .*other.py"),
     ],
 )
-def test_a_wrong_name_or_file_is_one_line(tmp_path: Path, text: str, spec: str | None, expected: str) -> None:
+def test_invalid_layout_name_or_file_gives_a_one_line_error(
+    tmp_path: Path, text: str, spec: str | None, expected: str
+) -> None:
     write(tmp_path, text)
     with pytest.raises(UserError, match=expected) as caught:
         load_placement(spec, directory=tmp_path)

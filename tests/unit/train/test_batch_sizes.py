@@ -25,7 +25,7 @@ from tests.helpers.heturun_jobs import ROOT, heturun
 
 pytestmark = pytest.mark.forkable
 
-OWN = """
+PLUGIN_SOURCE = """
 import torch
 from torch import nn
 X, Y = torch.randn(26, 6, generator=torch.Generator().manual_seed(1)), torch.arange(26) % 3
@@ -75,7 +75,7 @@ def test_the_pipelines_together_read_the_joint_batch(size):
         assert parts == [interleaved_sampler(own[0]).indices(3 * batch + number) for number in range(3)]
 
 
-def test_a_resume_needs_the_same_sum():
+def test_resume_requires_the_same_global_batch_size():
     def resume(was, pipelines_were, now, pipelines):
         before = Settings(batch_size=was)
         values = {"same": resume_invariants(before), "settings": before.to_values(), "pipelines": pipelines_were}
@@ -108,7 +108,7 @@ def test_a_plan_gives_a_slow_device_a_smaller_batch_and_simulates_it():
 @pytest.mark.parametrize("launcher", ["local", pytest.param("threads", marks=thorough)])
 def test_gradients_equal_those_of_the_joint_batch(tmp_path, launcher):
     own, file = tmp_path / "own.py", tmp_path / "weights.safetensors"
-    own.write_text(OWN)
+    own.write_text(PLUGIN_SOURCE)
     options = (
         f"--model {own}:net --dataset {own}:data --placement 1x2 --batch-size 8,2 --pipeline 1f1b --epochs 2 "
         f"--learning-rate 0.1 --momentum 0 --weight-decay 0 --warmup-steps 0 --lr-schedule constant --export {file}"
@@ -117,7 +117,7 @@ def test_gradients_equal_those_of_the_joint_batch(tmp_path, launcher):
     done = heturun("-w", "2", "--launcher", launcher, *script, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     names = {}
-    exec(OWN, names)
+    exec(PLUGIN_SOURCE, names)
     model = names["net"]()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for inputs, labels in [*zip(names["X"].split(10), names["Y"].split(10), strict=True)] * 2:

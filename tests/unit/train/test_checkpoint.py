@@ -1,4 +1,4 @@
-"""Checkpoints: any number of stages reads any other's, a kill leaves the last good one, damage is named."""
+"""Checkpoint files: resharding across stage counts, atomic saves, rotation, corruption errors and export."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def model() -> nn.Module:
 
 
 def state(stages: int, stage: int) -> dict[str, Tensor]:
-    """What one of `stages` stages saves: its blocks' weights, buffers and a momentum per parameter."""
+    """Return what one of `stages` stages saves: its blocks' weights, buffers and a momentum per parameter."""
     each = 4 // stages
     mine = [f"block{n}" for n in range(stage * each, (stage + 1) * each)]
     full = {name: tensor for name, tensor in model().state_dict().items() if name.split(".")[0] in mine}
@@ -55,7 +55,7 @@ def assert_loads(folder: Path, expected: dict[str, Tensor]) -> None:
 
 
 def save_one(directory: Path, step: int, *, keep: int = 3, size: int = 8) -> Path:
-    """One process's checkpoint, whose every number is its step."""
+    """Save a single-process checkpoint in which every value equals `step`."""
     tensors = {"model.w": torch.full((size,), float(step)), "optim.w.step": torch.tensor(float(step))}
     return dcp.save(directory, step, tensors=tensors, values={"update": step}, keep=keep)
 
@@ -85,8 +85,8 @@ def join_gloo(store: Path, rank: int, size: int) -> dist.ProcessGroup:
     return dist.new_group(list(range(size)))
 
 
-def forget_how_to_send_pickles() -> None:
-    """Objects that torch sends are pickles: whoever uses such a function from here on fails."""
+def disable_object_collectives() -> None:
+    """Remove torch.distributed's pickle-based object collectives, so that any use of them fails."""
     names = [name for name in dir(dist) if "object" in name]
     assert {"all_gather_object", "broadcast_object_list"} <= set(names)
     for name in names:
@@ -95,7 +95,7 @@ def forget_how_to_send_pickles() -> None:
 
 def save_a_stage(store: Path, directory: Path, rank: int, size: int, conn) -> None:
     group = join_gloo(store, rank, size)
-    forget_how_to_send_pickles()
+    disable_object_collectives()
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("error")
@@ -116,7 +116,7 @@ def save_for_ever(store: Path, directory: Path, rank: int, size: int, conn) -> N
 
 
 def start(target, tmp_path: Path, directory: Path, size: int) -> list:
-    """(process, connection) of each of `size` ranks."""
+    """Start `size` ranks and return (process, connection) for each."""
     store = tmp_path / f"store{secrets.token_hex(8)}"
     ranks = []
     for rank in range(size):
@@ -158,7 +158,7 @@ def test_a_checkpoint_of_one_stage_is_read_by_four(tmp_path: Path) -> None:
     assert shapes["model.block3.0.weight"] == (6, 6) and shapes["model.block0.1.num_batches_tracked"] == ()
 
 
-def test_parameters_in_a_flat_buffer_and_of_any_type_and_format_come_back(tmp_path: Path) -> None:
+def test_views_dtypes_and_memory_formats_round_trip(tmp_path: Path) -> None:
     flat = torch.arange(24.0)
     tensors = {
         "view": nn.Parameter(flat[4:16].view(3, 4)),
@@ -176,7 +176,7 @@ def test_parameters_in_a_flat_buffer_and_of_any_type_and_format_come_back(tmp_pa
     assert (folder / "__0_0.distcp").stat().st_size < 50_000
 
 
-def test_the_newest_is_pointed_at_and_the_last_k_stay(tmp_path: Path) -> None:
+def test_latest_points_to_the_newest_checkpoint_and_the_last_k_are_kept(tmp_path: Path) -> None:
     for step in (1, 2, 10, 100):
         save_one(tmp_path, step, keep=2)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["latest", "step-00000010", "step-00000100"]
@@ -185,7 +185,7 @@ def test_the_newest_is_pointed_at_and_the_last_k_stay(tmp_path: Path) -> None:
     assert dcp.latest(tmp_path / "step-00000010") == tmp_path / "step-00000010"
 
 
-def test_a_step_written_again_never_leaves_a_moment_without_it(tmp_path: Path) -> None:
+def test_saving_a_step_again_uses_a_new_directory(tmp_path: Path) -> None:
     save_one(tmp_path, 5, keep=1)
     again = save_one(tmp_path, 5, keep=1)
     assert again.name == "step-00000005-2" and dcp.latest(tmp_path) == again
@@ -193,7 +193,7 @@ def test_a_step_written_again_never_leaves_a_moment_without_it(tmp_path: Path) -
     assert sorted(path.name for path in tmp_path.iterdir()) == ["latest", "step-00000006"]
 
 
-def test_going_on_from_an_older_checkpoint_keeps_what_is_pointed_at(tmp_path: Path) -> None:
+def test_rotation_keeps_the_latest_checkpoint_after_going_back_to_an_older_step(tmp_path: Path) -> None:
     for step in (1, 2, 3):
         save_one(tmp_path, step)
     save_one(tmp_path, 2, keep=1)
@@ -201,14 +201,14 @@ def test_going_on_from_an_older_checkpoint_keeps_what_is_pointed_at(tmp_path: Pa
     assert_is_step(dcp.latest(tmp_path), 2)
 
 
-def test_without_a_pointer_the_folders_tell(tmp_path: Path) -> None:
+def test_missing_or_corrupt_latest_file_falls_back_to_the_directories(tmp_path: Path) -> None:
     save_one(tmp_path, 3)
     for damage in (None, b"", b"step-00000009", b"\xff\xfe", b"../elsewhere"):
         (tmp_path / "latest").unlink() if damage is None else (tmp_path / "latest").write_bytes(damage)
         assert dcp.latest(tmp_path).name == "step-00000003"
 
 
-def test_an_unfinished_folder_is_not_read_and_goes_at_the_next_save(tmp_path: Path) -> None:
+def test_unfinished_checkpoint_is_ignored_and_removed_by_the_next_save(tmp_path: Path) -> None:
     unfinished = tmp_path / ".step-00000009.tmp-0123456789abcdef"
     unfinished.mkdir()
     (unfinished / "__0_0.distcp").write_bytes(b"half")
@@ -219,7 +219,7 @@ def test_an_unfinished_folder_is_not_read_and_goes_at_the_next_save(tmp_path: Pa
 
 @pytest.mark.integration
 @pytest.mark.parametrize("size", [1, 2])
-def test_a_kill_at_any_moment_leaves_the_last_good_one(tmp_path: Path, size: int) -> None:
+def test_kill_during_save_leaves_a_valid_checkpoint(tmp_path: Path, size: int) -> None:
     rng = random.Random(size)
     unfinished = 0
     for kill in range(10 if size == 1 else 4):
@@ -243,32 +243,32 @@ def test_a_kill_at_any_moment_leaves_the_last_good_one(tmp_path: Path, size: int
     assert unfinished, "no kill came in the middle of a save: the test shows nothing"
 
 
-def mistake(folder: Path, wanted: dict[str, Tensor]) -> str:
+def load_error(folder: Path, wanted: dict[str, Tensor]) -> str:
     with pytest.raises(UserError) as raised:
         dcp.load(folder, wanted)
     assert "\n" not in str(raised.value)
     return str(raised.value)
 
 
-def test_a_missing_folder_or_checkpoint_is_named(tmp_path: Path) -> None:
+def test_missing_directory_or_checkpoint_is_reported(tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"--resume .*/none: there is no such folder"):
         dcp.latest(tmp_path / "none")
     with pytest.raises(UserError, match="there is no complete checkpoint in it"):
         dcp.latest(tmp_path)
     assert dcp.find_latest(tmp_path / "none") is None
-    assert "checkpoint.json cannot be read (No such file" in mistake(tmp_path, {"w": torch.zeros(1)})
+    assert "checkpoint.json cannot be read (No such file" in load_error(tmp_path, {"w": torch.zeros(1)})
 
 
-def test_a_missing_parameter_or_another_shape_is_named(tmp_path: Path) -> None:
+def test_missing_tensor_or_shape_mismatch_is_reported(tmp_path: Path) -> None:
     folder = save_one(tmp_path, 1)
-    assert "optim.w.exp_avg is not in it" in mistake(folder, {"optim.w.exp_avg": torch.zeros(8)})
-    wrong = mistake(folder, {"model.w": torch.zeros(2, 4)})
+    assert "optim.w.exp_avg is not in it" in load_error(folder, {"optim.w.exp_avg": torch.zeros(8)})
+    wrong = load_error(folder, {"model.w": torch.zeros(2, 4)})
     assert "model.w has shape (8,), this run needs (2, 4)" in wrong
 
 
 @pytest.mark.parametrize("name", ["__0_0.distcp", ".metadata", "checkpoint.json"])
 @pytest.mark.parametrize("damage", ["flipped", "truncated", "removed", "emptied"])
-def test_a_damaged_file_is_named_with_another_to_resume_from(tmp_path: Path, name: str, damage: str) -> None:
+def test_corrupt_file_error_suggests_an_earlier_checkpoint(tmp_path: Path, name: str, damage: str) -> None:
     save_one(tmp_path, 1)
     folder = save_one(tmp_path, 2)
     path = folder / name
@@ -279,25 +279,25 @@ def test_a_damaged_file_is_named_with_another_to_resume_from(tmp_path: Path, nam
         "emptied": b"",
     }
     path.unlink() if damage == "removed" else path.write_bytes(changed[damage])
-    wrong = mistake(folder, {"model.w": torch.zeros(8)})
+    wrong = load_error(folder, {"model.w": torch.zeros(8)})
     assert name in wrong and ("is damaged" in wrong or "cannot be read" in wrong)
     if name != "checkpoint.json" or damage != "removed":
         assert "--resume" in wrong and "step-00000001 instead" in wrong
 
 
-def test_a_flipped_bit_in_a_weight_does_not_pass_for_a_weight(tmp_path: Path) -> None:
+def test_flipped_bit_in_a_weight_is_detected(tmp_path: Path) -> None:
     folder = save_one(tmp_path, 3)
     path = folder / "__0_0.distcp"
     content = bytearray(path.read_bytes())
     at = content.index(torch.full((8,), 3.0).numpy().tobytes())
     content[at] ^= 1
     path.write_bytes(content)
-    assert "__0_0.distcp is damaged; there is no other checkpoint in that directory" in mistake(
+    assert "__0_0.distcp is damaged; there is no other checkpoint in that directory" in load_error(
         folder, {"model.w": torch.zeros(8)}
     )
 
 
-def test_a_folder_that_cannot_be_written_is_one_line_and_leaves_nothing(tmp_path: Path) -> None:
+def test_failed_save_gives_a_user_error_and_leaves_no_files(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(UserError, match=r"checkpoint .*file/c, step 1: Not a directory"):
         save_one(tmp_path / "file" / "c", 1)
@@ -315,7 +315,7 @@ def save_on_a_host_of_its_own(store: Path, directory: Path, rank: int, size: int
 
 
 @pytest.mark.integration
-def test_hosts_without_a_shared_file_system_are_told_so_by_all_ranks(tmp_path: Path) -> None:
+def test_missing_shared_file_system_is_reported_on_all_ranks(tmp_path: Path) -> None:
     for rank in range(2):
         (tmp_path / "c" / str(rank)).mkdir(parents=True)
     for reply in replies(start(save_on_a_host_of_its_own, tmp_path, tmp_path / "c", 2)):
@@ -333,7 +333,7 @@ def die_while_saving(store: Path, directory: Path, rank: int, size: int, conn) -
 
 
 @pytest.mark.integration
-def test_a_stage_that_goes_away_is_a_lost_peer_and_no_checkpoint(tmp_path: Path) -> None:
+def test_stage_dying_during_save_raises_peer_lost_and_publishes_nothing(tmp_path: Path) -> None:
     first, second = replies(start(die_while_saving, tmp_path, tmp_path / "c", 2))
     assert second == "dead" and first.startswith("PeerLost: checkpoint") and "another stage went away" in first
     assert dcp.find_latest(tmp_path / "c") is None
@@ -353,14 +353,14 @@ def test_an_export_loads_strict_into_the_whole_model_with_its_ties(tmp_path: Pat
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["m.safetensors"]
 
 
-def test_an_export_that_cannot_be_written_is_one_line(tmp_path: Path) -> None:
+def test_unwritable_export_path_gives_a_user_error(tmp_path: Path) -> None:
     folder = dcp.save(tmp_path / "c", 1, tensors={"model.w": torch.zeros(1)}, values={})
     (tmp_path / "file").write_text("")
     with pytest.raises(UserError, match=r"--export .*m.safetensors: cannot be written"):
         dcp.export(folder, tmp_path / "file" / "m.safetensors")
 
 
-def test_what_a_checkpoint_holds_can_be_read_by_a_person(tmp_path: Path) -> None:
+def test_manifest_is_plain_json_with_step_values_and_files(tmp_path: Path) -> None:
     folder = save_one(tmp_path, 4)
     described = json.loads((folder / "checkpoint.json").read_text())
     assert described["step"] == 4 and described["values"] == {"update": 4}

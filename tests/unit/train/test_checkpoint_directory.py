@@ -1,4 +1,4 @@
-"""Folders of checkpoints: whose is what is half written, which is the newest, and which the oldest of the same run."""
+"""Checkpoint directories: ownership of temporary files, the `latest` pointer, and rotation per run."""
 
 from __future__ import annotations
 
@@ -27,24 +27,24 @@ def names(directory: Path) -> list[str]:
 @pytest.mark.parametrize(
     ("mark", "gone"),
     [
-        ("", True),  # of the first format, which held no lock
-        ("77.p1.g0.", True),  # of another job, which holds the lock no more
-        ("5f.p0.g0.", True),  # of this pipeline's earlier life
+        ("", True),  # format 1, which had no lock
+        ("77.p1.g0.", True),  # another job, which no longer holds the lock
+        ("5f.p0.g0.", True),  # an earlier generation of this pipeline
         ("5f.p0.g1.", False),
-        ("5f.p1.g2.", True),  # of an earlier life of another pipeline
+        ("5f.p1.g2.", True),  # an earlier generation of another pipeline
         ("5f.p1.g3.", False),  # it may be writing
         ("5f.p2.g0.", False),
     ],
 )
-def test_what_is_half_written_goes_when_its_writer_is_gone(mark: str, gone: bool) -> None:
+def test_temporary_files_are_abandoned_only_if_their_writer_is_gone(mark: str, gone: bool) -> None:
     for name in (f".step-00000009.tmp-{mark}9a01", f".latest.tmp-{mark}9a01", f".step-00000009-2.tmp-{mark}9a01"):
         assert is_abandoned(name, MINE) == gone
     assert is_abandoned(".lock.tmp-9a01", MINE), "the file that tells the time"
     assert not is_abandoned("step-00000009", MINE) and not is_abandoned(".lock", MINE)
 
 
-def test_a_live_writer_is_left_alone(tmp_path: Path) -> None:
-    """Pipeline 1 saves while 0, which stood still in the middle of a save, still has its folder."""
+def test_save_keeps_the_temporary_files_of_a_live_writer(tmp_path: Path) -> None:
+    """Pipeline 1 saves while pipeline 0 is stalled in the middle of its own save."""
     other = Writer("5f", run="aa", pipeline=1, generation=3, generations={0: 1})
 
     def meanwhile() -> None:
@@ -54,8 +54,8 @@ def test_a_live_writer_is_left_alone(tmp_path: Path) -> None:
     assert names(tmp_path) == ["latest", "step-00000008", "step-00000008-2"]
 
 
-def test_a_fenced_writer_publishes_nothing_and_says_that_it_is_fenced(tmp_path: Path) -> None:
-    """Others have declared it lost, and have removed what it had written: that is no failure of a disk."""
+def test_fenced_writer_publishes_nothing_and_raises_fenced(tmp_path: Path) -> None:
+    """Other pipelines declare it lost and delete its files; this must not be reported as a disk failure."""
     other = Writer("5f", run="aa", pipeline=1, generation=3, generations={0: 2})
 
     def fenced() -> None:
@@ -68,8 +68,8 @@ def test_a_fenced_writer_publishes_nothing_and_says_that_it_is_fenced(tmp_path: 
     assert names(tmp_path) == ["latest", "step-00000009", "step-00000009-2"]
 
 
-def test_who_comes_late_does_not_point_back(tmp_path: Path) -> None:
-    """Without a coordinator nobody can be asked: the last checkpoint of one that stood still is kept beside a newer."""
+def test_late_writer_does_not_move_latest_backwards(tmp_path: Path) -> None:
+    """Without a coordinator to ask, a stalled writer's checkpoint is kept next to the newer one."""
     save(tmp_path, 9, Writer("5f", run="aa", pipeline=1))
     save(tmp_path, 8, MINE)
     assert find_latest(tmp_path) == tmp_path / "step-00000009"
@@ -77,8 +77,8 @@ def test_who_comes_late_does_not_point_back(tmp_path: Path) -> None:
     assert find_latest(tmp_path) == tmp_path / "step-00000007", "a job that resumed from an older one goes back"
 
 
-def test_rotation_forgets_what_the_same_run_wrote_first(tmp_path: Path) -> None:
-    """A run of 12 steps among the checkpoints of one of 30 steps keeps its own last ones, and touches no other."""
+def test_rotation_deletes_only_the_oldest_checkpoints_of_the_same_run(tmp_path: Path) -> None:
+    """A run of 12 steps shares a directory with one of 30 steps, and rotates only its own checkpoints."""
     for step in (10, 20, 30):
         save(tmp_path, step, Writer("5e", run="old"))
     for step in (3, 6, 9, 12):
@@ -89,14 +89,14 @@ def test_rotation_forgets_what_the_same_run_wrote_first(tmp_path: Path) -> None:
     assert [run_of(path) for path in checkpoints(tmp_path)] == ["old"] * 3 + ["aa"] * 2
 
 
-def test_a_run_that_goes_back_keeps_what_it_writes_from_there(tmp_path: Path) -> None:
+def test_rotation_follows_write_order_rather_than_step_number(tmp_path: Path) -> None:
     for step in (1, 2, 3, 1, 2):
         save(tmp_path, step, MINE, keep=3)
     assert [path.name for path in checkpoints(tmp_path)] == ["step-00000003", "step-00000001-2", "step-00000002-2"]
     assert next_number(tmp_path) == 6
 
 
-def test_numbers_that_are_not_finite_are_never_written(tmp_path: Path) -> None:
+def test_non_finite_weights_are_never_written(tmp_path: Path) -> None:
     good = save(tmp_path, 1, MINE, finite=["model.w", "model.of_another_stage"])
     for bad in (float("nan"), float("inf")):
         tensors = {"model.w": torch.tensor([1.0, bad]), "model.n": torch.tensor(3)}
@@ -106,7 +106,7 @@ def test_numbers_that_are_not_finite_are_never_written(tmp_path: Path) -> None:
     assert find_latest(tmp_path) == good and names(tmp_path) == ["elsewhere", "latest", "step-00000001"]
 
 
-def test_a_head_is_read_without_the_values(tmp_path: Path) -> None:
+def test_manifest_header_is_parsed_from_the_first_bytes_alone(tmp_path: Path) -> None:
     folder = save(tmp_path, 7, MINE, values={"curve": list(range(100_000))})
     text = (folder / "checkpoint.json").read_bytes()
     assert head(text[:HEAD_BYTES]) == head(text) == ManifestHeader("aa", "5f", 1, 7)

@@ -1,4 +1,4 @@
-"""One job at a time writes into a folder of checkpoints; who is gone holds nothing."""
+"""The checkpoint directory lock: one job writes at a time, and stale locks are taken over."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ OWNER = Owner("theirs", "run", HERE, 4711, 1.0, "12:03:44", shared=True)
     ("owner", "alive", "age_s", "verdict"),
     [
         (OWNER._replace(job="mine"), True, 0.0, "ours"),
-        (OWNER._replace(job="mine", host="w1"), False, 99.0, "ours"),  # the saver moves between hosts
+        (OWNER._replace(job="mine", host="w1"), False, 99.0, "ours"),  # the writer moves between hosts
         (OWNER, True, 0.0, "held"),
-        (OWNER, True, 99.0, "held"),  # it stands still, and will go on
-        (OWNER, False, DEAD_S - 1, "wait"),  # its job may go on, and touch it
+        (OWNER, True, 99.0, "held"),  # the owner is stalled and will continue
+        (OWNER, False, DEAD_S - 1, "wait"),  # the rest of its job may still refresh the lock
         (OWNER, False, DEAD_S + 1, "free"),
         (OWNER._replace(shared=False), False, 0.0, "free"),  # its job has ended with it
         (OWNER._replace(host="w1"), False, SILENT_S - 1, "wait"),
@@ -44,7 +44,9 @@ OWNER = Owner("theirs", "run", HERE, 4711, 1.0, "12:03:44", shared=True)
         (None, False, SILENT_S + 1, "free"),
     ],
 )
-def test_what_a_job_thinks_of_a_lock(owner: Owner | None, alive: bool, age_s: float, verdict: LockState) -> None:
+def test_judge_classifies_a_lock_by_owner_liveness_and_age(
+    owner: Owner | None, alive: bool, age_s: float, verdict: LockState
+) -> None:
     assert judge(owner, job="mine", here=HERE, alive=alive, age_s=age_s) == verdict
 
 
@@ -53,7 +55,7 @@ Make = Callable[..., DirectoryLock]
 
 @pytest.fixture
 def lock(tmp_path: Path) -> Iterator[Make]:
-    """Makes locks of jobs for one folder."""
+    """Yield a factory of locks on one directory, by job name."""
     made: list[DirectoryLock] = []
 
     def make(job: str, sleep: Callable[[float], None] = time.sleep) -> DirectoryLock:
@@ -67,8 +69,8 @@ def lock(tmp_path: Path) -> Iterator[Make]:
         one.stop()
 
 
-def leave(lock: DirectoryLock, *, age_s: float, **changes: object) -> None:
-    """A lock that a job called "gone" has left."""
+def write_leftover_lock(lock: DirectoryLock, *, age_s: float, **changes: object) -> None:
+    """Write a lock file left behind by a job called "gone"."""
     owner = this_process("gone", "old", shared=True)._replace(**changes)  # type: ignore[arg-type]
     lock.path.parent.mkdir()
     lock.path.write_text(json.dumps(owner._asdict()))
@@ -76,7 +78,7 @@ def leave(lock: DirectoryLock, *, age_s: float, **changes: object) -> None:
     os.utime(lock.path, (then, then))
 
 
-def test_a_second_job_is_told_in_one_line_and_comes_in_when_the_first_has_ended(lock: Make, tmp_path: Path) -> None:
+def test_second_job_is_rejected_until_the_first_releases_the_lock(lock: Make, tmp_path: Path) -> None:
     first, second = lock("first"), lock("second")
     assert first.take("run of the first") == "run of the first"
     expected = rf"--checkpoint {tmp_path}/c: another job writes there \(process {os.getpid()} on .*, since ..:..:..\)"
@@ -90,7 +92,7 @@ def test_a_second_job_is_told_in_one_line_and_comes_in_when_the_first_has_ended(
     assert [path.name for path in (tmp_path / "c").iterdir()] == [".lock"]
 
 
-def test_every_process_of_the_job_has_it(lock: Make) -> None:
+def test_all_processes_of_a_job_share_the_lock(lock: Make) -> None:
     lock("job").take("run")
     assert lock("job").take("whatever") == "run"
 
@@ -100,15 +102,15 @@ def test_the_lock_of_a_process_that_has_ended_is_taken_over(lock: Make, tmp_path
     ended = subprocess.Popen([sys.executable, "-c", ""])
     ended.wait()
     mine = lock("mine")
-    leave(mine, age_s=DEAD_S + 1, pid=ended.pid)
+    write_leftover_lock(mine, age_s=DEAD_S + 1, pid=ended.pid)
     assert mine.take("run") == "run" and mine.take("") == "run"
     mine.path.unlink()
     mine.path.parent.rmdir()
-    leave(mine, age_s=DEAD_S + 1, began=1.0)  # another process has its number now
+    write_leftover_lock(mine, age_s=DEAD_S + 1, began=1.0)  # the pid has been reused
     assert mine.take("run") == "run"
 
 
-def test_the_lock_of_another_host_is_taken_over_when_nobody_touches_it(lock: Make) -> None:
+def test_lock_of_another_host_is_taken_over_if_not_refreshed(lock: Make) -> None:
     waits: list[float] = []
 
     def long_ago(seconds: float) -> None:
@@ -119,18 +121,18 @@ def test_the_lock_of_another_host_is_taken_over_when_nobody_touches_it(lock: Mak
     moment = [0.0]
     mine = lock("mine", long_ago)
     mine._now = lambda: time.time() + moment[0]  # type: ignore[method-assign]
-    leave(mine, age_s=1.0, host="elsewhere")
+    write_leftover_lock(mine, age_s=1.0, host="elsewhere")
     assert mine.take("run") == "run" and len(waits) == 3
 
 
-def test_the_lock_of_another_host_is_held_as_soon_as_it_is_touched(lock: Make) -> None:
+def test_lock_of_another_host_is_respected_once_refreshed(lock: Make) -> None:
     mine = lock("mine", lambda seconds: os.utime(mine.path))
-    leave(mine, age_s=SILENT_S - 2, host="elsewhere")
+    write_leftover_lock(mine, age_s=SILENT_S - 2, host="elsewhere")
     with pytest.raises(UserError, match=r"another job writes there \(process \d+ on elsewhere"):
         mine.take("run")
 
 
-def test_the_holder_touches_it(lock: Make) -> None:
+def test_holder_refreshes_the_lock_mtime(lock: Make) -> None:
     mine = lock("mine")
     mine.take("run")
     os.utime(mine.path, (1.0, 1.0))
@@ -140,7 +142,7 @@ def test_the_holder_touches_it(lock: Make) -> None:
         time.sleep(0.01)
 
 
-def test_a_folder_that_cannot_be_written_is_one_line(tmp_path: Path) -> None:
+def test_unwritable_directory_gives_a_user_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     one = DirectoryLock(
         tmp_path / "file" / "c", "j", shared=False, touches=lambda: False, clock=time.monotonic, sleep=time.sleep
@@ -150,5 +152,5 @@ def test_a_folder_that_cannot_be_written_is_one_line(tmp_path: Path) -> None:
     one.release()
 
 
-def test_a_host_is_named_first() -> None:
+def test_owner_description_shows_pid_host_name_and_start_time() -> None:
     assert OWNER.description == "process 4711 on w0, since 12:03:44" and " " in this_host()

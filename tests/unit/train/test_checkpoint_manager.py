@@ -1,4 +1,4 @@
-"""What happens to a run's folder of checkpoints: whose it is, and what a failure to write into it means."""
+"""CheckpointStore and CheckpointManager: which run owns a directory, and how failed writes are handled."""
 
 from __future__ import annotations
 
@@ -27,30 +27,30 @@ from pipeline.train.checkpointing.store import CheckpointStore, directory_confli
 from tests.helpers.tiny_task import ROOT, run_here, tiny_settings
 
 
-def nobody_asks() -> None:
+def always_allow() -> None:
     pass
 
 
-def archive(folder: Path, **settings: object) -> CheckpointStore:
+def make_store(folder: Path, **settings: object) -> CheckpointStore:
     world = join_world(None, timeout_s=60, directory=ROOT)
     return CheckpointStore(tiny_settings(folder, checkpoint=str(folder / "ck"), **settings), StaticCollectives(world))
 
 
-def save(one: CheckpointStore, step: int, *, size: int = 8, number: float = 1.0) -> Path | None:
+def save(store: CheckpointStore, step: int, *, size: int = 8, number: float = 1.0) -> Path | None:
     tensors = {"model.w": torch.full((size,), number)}
-    return one.save(step, tensors=tensors, values={}, group=None, check_may_write=nobody_asks)
+    return store.save(step, tensors=tensors, values={}, group=None, check_may_write=always_allow)
 
 
-def written(folder: Path, run: str) -> Path:
-    """A checkpoint of a run."""
+def write_checkpoint(folder: Path, run: str) -> Path:
+    """Write a checkpoint that belongs to `run`."""
     return dcp.save(
         folder, 5, tensors={"model.w": torch.zeros(1)}, values={}, writer=lambda: Writer(f"job of {run}", run)
     )
 
 
-def test_a_fresh_run_does_not_begin_among_the_checkpoints_of_another(tmp_path: Path) -> None:
+def test_fresh_run_rejects_a_directory_with_existing_checkpoints(tmp_path: Path) -> None:
     assert directory_conflict(tmp_path / "none", None, run="") is None
-    folder = written(tmp_path / "a", "one").parent
+    folder = write_checkpoint(tmp_path / "a", "one").parent
     text = directory_conflict(folder, None, run="")
     assert text is not None and "give --resume to continue that run, or another directory" in text
     assert "--checkpoint" in text and "step-00000005" in text
@@ -59,18 +59,18 @@ def test_a_fresh_run_does_not_begin_among_the_checkpoints_of_another(tmp_path: P
     assert sorted(path.name for path in folder.iterdir()) == ["latest", "step-00000005"]
 
 
-def test_a_resumed_run_goes_on_where_it_was_or_in_a_folder_of_its_own(tmp_path: Path) -> None:
-    mine, others = written(tmp_path / "a", "one"), written(tmp_path / "b", "another").parent
+def test_resumed_run_may_write_to_its_own_or_a_new_directory_only(tmp_path: Path) -> None:
+    mine, others = write_checkpoint(tmp_path / "a", "one"), write_checkpoint(tmp_path / "b", "another").parent
     for resumed in (mine.parent, mine):
         assert directory_conflict(mine.parent, str(resumed), run="one") is None
         assert directory_conflict(tmp_path / "none", str(resumed), run="one") is None
         text = directory_conflict(others, str(resumed), run="one")
         assert text is not None and "of another run than that of --resume" in text
-    written(tmp_path / "c", "one")
+    write_checkpoint(tmp_path / "c", "one")
     assert directory_conflict(tmp_path / "c", str(mine), run="one") is None, "it was resumed there before"
 
 
-def test_a_resumed_job_goes_on_with_its_run(tmp_path: Path) -> None:
+def test_resumed_job_keeps_its_run_id_and_rotates_earlier_checkpoints(tmp_path: Path) -> None:
     folder = tmp_path / "ck"
     run_here(tmp_path, checkpoint=str(folder), max_steps=3, checkpoint_every=1, keep=2)
     run_here(tmp_path, checkpoint=str(folder), max_steps=5, checkpoint_every=1, keep=2, resume="")
@@ -79,24 +79,22 @@ def test_a_resumed_job_goes_on_with_its_run(tmp_path: Path) -> None:
     assert sorted(path.name for path in folder.iterdir()) == ["latest", "step-00000004", "step-00000005"]
 
 
-def test_a_second_job_is_told_at_its_start(tmp_path: Path) -> None:
-    with archive(tmp_path).open(), pytest.raises(UserError, match="another job writes there"):
+def test_second_job_on_the_same_directory_fails_at_startup(tmp_path: Path) -> None:
+    with make_store(tmp_path).open(), pytest.raises(UserError, match="another job writes there"):
         run_here(tmp_path, checkpoint=str(tmp_path / "ck"))
     run_here(tmp_path, checkpoint=str(tmp_path / "ck"), max_steps=1)
 
 
-def test_a_job_whose_folder_was_taken_over_publishes_nothing(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """It stood still for so long that another job believed it dead."""
+def test_job_that_lost_its_lock_publishes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The job stalls for so long that another job takes over its lock."""
     import json
 
-    one = archive(tmp_path)
-    with one.open():
-        assert save(one, 1) is not None
+    store = make_store(tmp_path)
+    with store.open():
+        assert save(store, 1) is not None
         other = this_process("another", "run", shared=False)
         (tmp_path / "ck" / ".lock").write_text(json.dumps(other._asdict()))
-        assert save(one, 2) is None
+        assert save(store, 2) is None
     assert "WARNING: NO CHECKPOINT" in capsys.readouterr().err
     assert [path.name for path in checkpoints(tmp_path / "ck")] == ["step-00000001"]
     assert (tmp_path / "ck" / ".lock").exists(), "that of the other job"
@@ -115,27 +113,27 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.integration
-def test_a_full_disk_is_named_with_its_free_bytes_and_tried_again(
+def test_full_disk_warns_with_the_free_bytes_and_the_next_save_retries(
     small_disk: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    one = archive(small_disk)
-    with one.open():
-        assert save(one, 1, size=5_000) is not None
+    store = make_store(small_disk)
+    with store.open():
+        assert save(store, 1, size=5_000) is not None
         with pytest.raises(UserError, match="some outputs were not written: checkpoint"):
-            save(one, 2, size=70_000)
-            one.raise_if_failed()
+            save(store, 2, size=70_000)
+            store.raise_if_failed()
         text = capsys.readouterr().err
         assert text.count("\n") == 1 and "WARNING: NO CHECKPOINT: checkpoint" in text and "step 2: stage 0" in text
         assert f"bytes are free on {small_disk} of host" in text and "280,000 are needed" in text
         assert "retrying at the next checkpoint" in text
         names = sorted(path.name for path in (small_disk / "ck").iterdir())
         assert names == [".lock", "latest", "step-00000001"], "nothing half written"
-        assert save(one, 3, size=5_000) is not None
-        one.raise_if_failed()
+        assert save(store, 3, size=5_000) is not None
+        store.raise_if_failed()
 
 
 @pytest.mark.integration
-def test_a_disk_that_is_full_from_the_start_is_found_then(small_disk: Path) -> None:
+def test_disk_that_is_already_full_fails_at_startup(small_disk: Path) -> None:
     with (small_disk / "filler").open("wb", buffering=0) as file, pytest.raises(OSError, match="No space"):
         while True:
             file.write(bytes(1 << 10))
@@ -145,7 +143,7 @@ def test_a_disk_that_is_full_from_the_start_is_found_then(small_disk: Path) -> N
 
 
 @pytest.mark.integration
-def test_the_results_of_a_run_are_written_though_its_last_checkpoint_is_not(
+def test_export_and_summary_are_written_even_if_checkpoints_fail(
     small_disk: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (small_disk / "filler").write_bytes(bytes(250 << 10))
@@ -158,11 +156,11 @@ def test_the_results_of_a_run_are_written_though_its_last_checkpoint_is_not(
         run_here(tmp_path, checkpoint=str(small_disk / "ck"), checkpoint_errors="stop", checkpoint_every=1)
 
 
-def test_weights_that_are_not_finite_replace_no_good_ones(tmp_path: Path) -> None:
-    one = archive(tmp_path)
-    with one.open():
-        good = save(one, 1)
-        assert save(one, 2, number=float("nan")) is None and "not finite" in one.failure
+def test_non_finite_weights_do_not_overwrite_a_checkpoint_or_export(tmp_path: Path) -> None:
+    store = make_store(tmp_path)
+    with store.open():
+        good = save(store, 1)
+        assert save(store, 2, number=float("nan")) is None and "not finite" in store.failure
         assert dcp.latest(tmp_path / "ck") == good
     weights = tmp_path / "w.safetensors"
     weights.write_bytes(b"good ones")
@@ -175,18 +173,18 @@ def test_weights_that_are_not_finite_replace_no_good_ones(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("error", "free_bytes", "expected"),
     [
-        (OSError(errno.ENOSPC, "No space left on device"), 10**9, True),  # of blocks or inodes: the system knows
+        (OSError(errno.ENOSPC, "No space left on device"), 10**9, True),  # out of blocks or inodes: trust the errno
         (OSError(errno.EDQUOT, "Disk quota exceeded"), 10**9, True),
         (OSError(errno.EACCES, "Permission denied"), 0, False),
-        (RuntimeError("unexpected pos 704 vs 598"), 99, True),  # torch hides what the system said
+        (RuntimeError("unexpected pos 704 vs 598"), 99, True),  # torch hides the errno
         (RuntimeError("unexpected pos 704 vs 598"), 100, False),
     ],
 )
-def test_when_a_disk_is_full(error: Exception, free_bytes: int, expected: bool) -> None:
+def test_is_disk_full_uses_errno_or_free_space(error: Exception, free_bytes: int, expected: bool) -> None:
     assert is_disk_full(error, free_bytes=free_bytes, needed_bytes=100) == expected
 
 
-def test_the_cause_of_an_error_says_whether_a_disk_is_full(tmp_path: Path) -> None:
+def test_describe_write_error_detects_a_full_disk_in_the_exception_cause(tmp_path: Path) -> None:
     failed = RuntimeError("it failed")
     failed.__cause__ = OSError(errno.ENOSPC, "No space left on device")
     text = describe_write_error(failed, tmp_path / "not" / "there")
@@ -194,8 +192,8 @@ def test_the_cause_of_an_error_says_whether_a_disk_is_full(tmp_path: Path) -> No
     assert describe_write_error(RuntimeError("other\nlines"), tmp_path) == "other"
 
 
-def test_whoever_failed_is_content_when_another_pipeline_has_saved_since() -> None:
-    """Pipeline 1 saved while 0 was away, and the disk was full; the next one was written by 0."""
+def test_save_failure_is_cleared_once_another_pipeline_is_the_writer() -> None:
+    """Pipeline 1 fails to save on a full disk while pipeline 0 is away; pipeline 0 writes the next checkpoint."""
     store = SimpleNamespace(failure="the disk is full")
     manager: Any = mock.Mock(_store=store, _world=SimpleNamespace(pipeline=1))
     manager._replicas.writer_pipeline = 1

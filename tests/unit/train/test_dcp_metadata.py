@@ -1,4 +1,4 @@
-"""The list of a checkpoint's tensors: many become one that torch reads, and a crafted one runs nothing."""
+"""DCP `.metadata` files: merging, compatibility with torch, and safe loading of malicious pickles."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from pipeline.train.checkpointing import dcp as checkpoint
 from pipeline.train.checkpointing import dcp_metadata
 
 
-class Runs:
-    """A pickle of this calls `function` when it is read."""
+class CallOnUnpickle:
+    """Object whose pickle calls `function` when loaded."""
 
     def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
         self.made = function, arguments
@@ -32,8 +32,8 @@ class Runs:
         return self.made
 
 
-def listed(**changes: Any) -> metadata.Metadata:
-    """A list of one tensor of eight numbers; changes are to its place."""
+def make_metadata(**changes: Any) -> metadata.Metadata:
+    """Build metadata for one tensor of eight elements; `changes` override its storage info."""
     size = torch.Size([8])
     chunk = metadata.ChunkStorageMetadata(torch.Size([0]), size)
     item = metadata.TensorStorageMetadata(metadata.TensorProperties(torch.float32), size, [chunk])
@@ -42,7 +42,7 @@ def listed(**changes: Any) -> metadata.Metadata:
     return metadata.Metadata({"model.w": item}, {"model.w": ("model.w",)}, places)
 
 
-def refusal(path: Path, found: Any) -> str:
+def read_error(path: Path, found: Any) -> str:
     path.write_bytes(found if isinstance(found, bytes) else pickle.dumps(found))
     with pytest.raises(ValueError, match="it is no list of tensors") as raised:
         dcp_metadata.read_metadata_file(path)
@@ -51,40 +51,42 @@ def refusal(path: Path, found: Any) -> str:
 
 
 CRAFTED: dict[str, Callable[[str], Any]] = {
-    "the system": lambda command: Runs(os.system, command),
-    "in a value": lambda command: metadata.Metadata({"model.w": Runs(os.system, command)}),  # type: ignore[dict-item]
-    "eval": lambda command: Runs(eval, f"__import__('os').system({command!r})"),
+    "the system": lambda command: CallOnUnpickle(os.system, command),
+    "in a value": lambda command: metadata.Metadata({"model.w": CallOnUnpickle(os.system, command)}),  # type: ignore[dict-item]
+    "eval": lambda command: CallOnUnpickle(eval, f"__import__('os').system({command!r})"),
     "a method of a known class": lambda command: b"\x80\x04\x8c\x07pathlib\x8c\x10PosixPath.unlink\x93.",
     "an import": lambda command: b"csubprocess\nPopen\n.",
-    "a module of torch": lambda command: Runs(torch.load, command),
+    "a module of torch": lambda command: CallOnUnpickle(torch.load, command),
 }
 
 
 @pytest.mark.parametrize("crafted", CRAFTED.values(), ids=list(CRAFTED))
-def test_a_crafted_list_runs_nothing_and_is_one_line(tmp_path: Path, crafted: Callable[[str], Any]) -> None:
-    assert "which no list of tensors needs" in refusal(tmp_path / "list", crafted(f"touch {tmp_path}/ran"))
+def test_malicious_metadata_is_rejected_without_running_code(tmp_path: Path, crafted: Callable[[str], Any]) -> None:
+    assert "which no list of tensors needs" in read_error(tmp_path / "list", crafted(f"touch {tmp_path}/ran"))
     assert not (tmp_path / "ran").exists()
 
 
-def test_a_list_that_is_none_is_refused_whatever_it_is(tmp_path: Path) -> None:
-    whole = pickle.dumps(listed())
+def test_malformed_metadata_is_rejected(tmp_path: Path) -> None:
+    whole = pickle.dumps(make_metadata())
     for found in (b"", b"\x80", whole[:-20], whole[:60] + whole[70:], [], 7, None, b"\x80\x04" + b"(" * 100_000):
-        refusal(tmp_path / "list", found)
-    strange = listed()
+        read_error(tmp_path / "list", found)
+    strange = make_metadata()
     strange.state_dict_metadata[7] = strange.state_dict_metadata["model.w"]  # type: ignore[index]
-    assert "7 is not described" in refusal(tmp_path / "list", strange)
-    assert "it holds a Size" in refusal(tmp_path / "list", torch.Size([1]))
-    assert "which tensors there are" in refusal(tmp_path / "list", metadata.Metadata(None))  # type: ignore[arg-type]
+    assert "7 is not described" in read_error(tmp_path / "list", strange)
+    assert "it holds a Size" in read_error(tmp_path / "list", torch.Size([1]))
+    assert "which tensors there are" in read_error(tmp_path / "list", metadata.Metadata(None))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("elsewhere", ["/etc/passwd", "../step-00000001/__0_0.distcp", "..", "", 7])
-def test_a_list_names_no_file_but_those_beside_it(tmp_path: Path, elsewhere: Any) -> None:
-    assert "which is no place in a file beside it" in refusal(tmp_path / "list", listed(relative_path=elsewhere))
-    assert "which is no place" in refusal(tmp_path / "list", listed(transform_descriptors=["zlib"]))
+def test_metadata_may_only_refer_to_files_in_its_directory(tmp_path: Path, elsewhere: Any) -> None:
+    assert "which is no place in a file beside it" in read_error(
+        tmp_path / "list", make_metadata(relative_path=elsewhere)
+    )
+    assert "which is no place" in read_error(tmp_path / "list", make_metadata(transform_descriptors=["zlib"]))
 
 
-def test_one_list_of_many_says_where_everything_is(tmp_path: Path) -> None:
-    whole = dcp_metadata.merge({1: listed(offset=7), 0: listed(offset=5)})
+def test_merged_metadata_prefers_the_first_stage_for_duplicate_tensors(tmp_path: Path) -> None:
+    whole = dcp_metadata.merge({1: make_metadata(offset=7), 0: make_metadata(offset=5)})
     (tmp_path / "list").write_bytes(dcp_metadata.serialize_metadata(whole))
     found = dcp_metadata.read_metadata_file(tmp_path / "list")
     assert dcp_metadata.shapes(found) == {"model.w": (8,)}
@@ -111,20 +113,20 @@ def test_torch_itself_reads_a_checkpoint(tmp_path: Path) -> None:
 
 
 def write_format_1(folder: Path) -> None:
-    """A checkpoint as torch writes it, and as it was described before checkpoints had a sum of their own."""
+    """Write a format 1 checkpoint: torch's own files and a manifest that has no checksum of itself."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         dcp.save({"model.w": torch.full((8,), 2.0)}, storage_writer=FileSystemWriter(folder), no_dist=True)
-    describe(folder, {"format": 1, "step": 2, "values": {"update": 2}})
+    write_manifest(folder, {"format": 1, "step": 2, "values": {"update": 2}})
 
 
-def describe(folder: Path, described: dict[str, Any]) -> None:
+def write_manifest(folder: Path, described: dict[str, Any]) -> None:
     contents = {path.name: path.read_bytes() for path in folder.iterdir() if path.name != "checkpoint.json"}
     files = {name: [len(content), zlib.crc32(content)] for name, content in contents.items()}
     (folder / "checkpoint.json").write_text(json.dumps({**described, "files": files}))
 
 
-def test_a_checkpoint_of_the_first_format_is_still_read(tmp_path: Path) -> None:
+def test_format_1_checkpoint_still_loads(tmp_path: Path) -> None:
     folder = tmp_path / "step-00000002"
     write_format_1(folder)
     loaded = {"model.w": torch.zeros(8)}
@@ -132,11 +134,11 @@ def test_a_checkpoint_of_the_first_format_is_still_read(tmp_path: Path) -> None:
     assert loaded["model.w"].tolist() == [2.0] * 8 and checkpoint.read_values(folder) == {"update": 2, "step": 2}
 
 
-def test_a_crafted_checkpoint_whose_sums_are_right_runs_nothing(tmp_path: Path) -> None:
+def test_malicious_checkpoint_with_valid_checksums_runs_no_code(tmp_path: Path) -> None:
     folder = tmp_path / "step-00000002"
     write_format_1(folder)
-    (folder / ".metadata").write_bytes(pickle.dumps(Runs(os.system, f"touch {tmp_path}/ran")))
-    describe(folder, {"format": 1, "step": 2, "values": {}})
+    (folder / ".metadata").write_bytes(pickle.dumps(CallOnUnpickle(os.system, f"touch {tmp_path}/ran")))
+    write_manifest(folder, {"format": 1, "step": 2, "values": {}})
     for read in (checkpoint.read_shapes, lambda path: checkpoint.load(path, {"model.w": torch.zeros(8)})):
         with pytest.raises(
             UserError, match=r"step-00000002: \.metadata is refused: it is no list of tensors: it names"
@@ -145,20 +147,20 @@ def test_a_crafted_checkpoint_whose_sums_are_right_runs_nothing(tmp_path: Path) 
     assert not (tmp_path / "ran").exists()
 
 
-def test_a_crafted_tensor_runs_nothing(tmp_path: Path) -> None:
+def test_malicious_tensor_file_runs_no_code(tmp_path: Path) -> None:
     folder = tmp_path / "step-00000002"
     write_format_1(folder)
-    torch.save(Runs(os.system, f"touch {tmp_path}/ran"), tmp_path / "t")
+    torch.save(CallOnUnpickle(os.system, f"touch {tmp_path}/ran"), tmp_path / "t")
     content = (tmp_path / "t").read_bytes()
     (folder / "__0_0.distcp").write_bytes(content)
-    (folder / ".metadata").write_bytes(pickle.dumps(listed(length=len(content))))
-    describe(folder, {"format": 1, "step": 2, "values": {}})
+    (folder / ".metadata").write_bytes(pickle.dumps(make_metadata(length=len(content))))
+    write_manifest(folder, {"format": 1, "step": 2, "values": {}})
     with pytest.raises(UserError, match="cannot be read"):
         checkpoint.load(folder, {"model.w": torch.zeros(8)})
     assert not (tmp_path / "ran").exists()
 
 
-def test_a_damaged_sum_names_the_file_that_holds_it(tmp_path: Path) -> None:
+def test_corrupt_checksum_is_blamed_on_the_manifest(tmp_path: Path) -> None:
     folder = save_two(tmp_path)
     path = folder / "checkpoint.json"
     described = json.loads(path.read_text())
@@ -179,7 +181,7 @@ def test_a_damaged_sum_names_the_file_that_holds_it(tmp_path: Path) -> None:
         ('{"format": 1, "step": "2", "values": {}, "files": {}}', "checkpoint.json is damaged"),
     ],
 )
-def test_a_description_that_makes_no_sense_is_one_line(tmp_path: Path, text: str, expected: str) -> None:
+def test_malformed_or_newer_manifest_gives_a_one_line_error(tmp_path: Path, text: str, expected: str) -> None:
     folder = tmp_path / "step-00000002"
     folder.mkdir()
     (folder / "checkpoint.json").write_text(text)

@@ -1,4 +1,4 @@
-"""The end of a run: whoever gathers what all did prints the table, and if it is lost meanwhile, the next one."""
+"""The run summary: the rank that gathers the reports writes it, and the next rank takes over if that one is lost."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ REPORT = RankReport(
 
 
 class Survivor:
-    """The world of a rank that is not rank 0, in which each gather has its own outcome."""
+    """Fake collectives of a non-zero rank, with a scripted outcome for each gather."""
 
     rank = 2
 
     def __init__(self, *turns: tuple[bool, bool]) -> None:
-        self._turns = list(turns)  # (it is the one that gathers, somebody has written)
+        self._turns = list(turns)  # (this rank gathers, some rank has written the summary)
         self.claims: list[bool] = []
 
     def gather_to_zero(self, value: Any) -> list[Any] | None:
@@ -50,18 +50,18 @@ def finished(world: Survivor, out: Path) -> None:
     assert not write_summary(trainer)
 
 
-def test_whoever_gathers_prints_the_table(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_gathering_rank_prints_and_writes_the_summary(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     finished(Survivor((True, True)), tmp_path / "out")
     assert "Summary" in capsys.readouterr().out
     assert "2 workers" in (tmp_path / "out" / "summary.txt").read_text(encoding="utf-8")
 
 
-def test_the_others_print_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_other_ranks_print_and_write_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     finished(world := Survivor((False, True)), tmp_path / "out")
     assert not capsys.readouterr().out and not (tmp_path / "out").exists() and world.claims == [False]
 
 
-def test_when_that_one_is_lost_before_it_has_written_the_next_one_does(
+def test_next_rank_writes_the_summary_if_the_gathering_rank_is_lost(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     finished(world := Survivor((False, False), (True, True)), tmp_path / "out")

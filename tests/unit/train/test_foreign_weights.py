@@ -1,4 +1,4 @@
-"""--init with weights as other programs save them, and with models of the user's own."""
+"""--init with weights saved by other frameworks, and with custom models."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ FORMATS = {
 
 @pytest.mark.parametrize("name", ["w.st", "w", "w.safetensors", "w.pth", "w.params"])
 @pytest.mark.parametrize("kind", FORMATS)
-def test_a_file_s_format_is_told_by_its_content(tmp_path, kind, name):
+def test_file_format_is_detected_from_content_not_suffix(tmp_path, kind, name):
     source = plain(perceptron(8, 3))
     FORMATS[kind](source.state_dict(), tmp_path / name)
     assert_computes(start(layered(perceptron(8, 3)), (2, 2), tmp_path / name)[0], source)
@@ -85,7 +85,7 @@ def test_weights_of_a_wrapped_model_load(tmp_path, wrap, save):
 
 
 @pytest.mark.parametrize("prefix", ["", "module.", "module._orig_mod."])
-def test_a_model_s_own_submodules_called_module_are_told_apart(prefix):
+def test_submodules_named_module_are_not_mistaken_for_wrapper_prefixes(prefix):
     names = ["module.module.weight", "weight", "module.weight", "a.module.weight", "module.a.weight"]
     assert pair_names(names, [prefix + name for name in reversed(names)]) == {name: prefix + name for name in names}
 
@@ -94,16 +94,16 @@ def test_an_ambiguous_name_is_not_guessed():
     assert pair_names(["0.weight"], ["module.0.weight", "_orig_mod.0.weight"]) == {}
 
 
-def nvidias(state):
+def to_nvidia_checkpoint(state):
     renamed = {re.sub(r"(intermediate|pooler|transform)\.dense\.", r"\1.dense_act.", n): t for n, t in state.items()}
     del renamed["cls.predictions.decoder.bias"]
     return {"model": renamed, "epoch": 0}
 
 
-def test_a_checkpoint_of_nvidia_s_bert_gives_its_logits(tmp_path):
+def test_nvidia_bert_checkpoint_reproduces_its_logits(tmp_path):
     source = transformers_model()
     nn.init.normal_(source.cls.predictions.bias)
-    torch.save(nvidias(source.state_dict()), tmp_path / "ckpt_1.pt")
+    torch.save(to_nvidia_checkpoint(source.state_dict()), tmp_path / "ckpt_1.pt")
     ids, segments, mask = tokens()
     words, sentences = logits(start(bert(), (2, 2), tmp_path / "ckpt_1.pt")[0], ids, segments, mask)
     with torch.no_grad():
@@ -113,7 +113,7 @@ def test_a_checkpoint_of_nvidia_s_bert_gives_its_logits(tmp_path):
 
 
 def test_a_padded_vocabulary_is_refused_with_both_shapes(tmp_path):
-    torch.save(nvidias(transformers_model(vocab_size=56).state_dict()), tmp_path / "ckpt_1.pt")
+    torch.save(to_nvidia_checkpoint(transformers_model(vocab_size=56).state_dict()), tmp_path / "ckpt_1.pt")
     with pytest.raises(UserError, match=r"word_embeddings.weight has shape \(56, 16\) there, \(50, 16\) in the model$"):
         start(bert(), (4,), tmp_path / "ckpt_1.pt")
 
@@ -127,7 +127,7 @@ def transformers_resnet(**changes):
     return model.eval()
 
 
-def test_a_resnet_of_transformers_gives_its_logits(tmp_path):
+def test_transformers_resnet_reproduces_its_logits(tmp_path):
     source = transformers_resnet()
     source.save_pretrained(tmp_path)
     stages, line = start(ours(), (3, 7), tmp_path)
@@ -136,7 +136,7 @@ def test_a_resnet_of_transformers_gives_its_logits(tmp_path):
         torch.testing.assert_close(logits(stages, IMAGES)[0], source(IMAGES).logits, rtol=1e-4, atol=1e-5)
 
 
-def test_a_resnet_of_transformers_that_computes_something_else_with_the_same_shapes_is_refused(tmp_path):
+def test_transformers_resnet_with_another_activation_is_rejected(tmp_path):
     transformers_resnet(hidden_act="gelu").save_pretrained(tmp_path)
     with pytest.raises(UserError, match="has hidden_act gelu, this model relu"):
         start(ours(), (10,), tmp_path)
@@ -151,7 +151,7 @@ def test_a_resnet_of_transformers_that_computes_something_else_with_the_same_sha
     ],
     ids=["other classes", "no head", "head of two layers"],
 )
-def test_init_partial_replaces_the_head_of_an_own_model(tmp_path, theirs, fresh):
+def test_init_partial_replaces_the_head_of_a_custom_model(tmp_path, theirs, fresh):
     state, model = plain(perceptron(*theirs)).state_dict(), layered(perceptron(8, 7, 3))
     torch.save(state, tmp_path / "w")
     with pytest.raises(UserError, match=r"--init-partial leaves heads out$"):
@@ -173,7 +173,7 @@ def test_init_partial_replaces_the_head_of_an_own_model(tmp_path, theirs, fresh)
         ((4, 5, 3), (), "of another size: 0.weight"),
     ],
 )
-def test_init_partial_refuses_an_own_model_whose_body_does_not_fit(tmp_path, theirs, absent, complaint):
+def test_init_partial_rejects_a_custom_model_whose_body_does_not_match(tmp_path, theirs, absent, complaint):
     state = plain(perceptron(*theirs)).state_dict()
     torch.save({name: tensor for name, tensor in state.items() if name not in absent}, tmp_path / "w")
     with pytest.raises(UserError, match=complaint):
@@ -198,7 +198,7 @@ def thrice_tied():
 
 @pytest.mark.parametrize("counts", [(6,), (2, 4), (2, 2, 2)])
 @pytest.mark.parametrize("held", [TIED[:1], TIED[1:2], TIED[2:], TIED[1:], TIED])
-def test_a_parameter_with_three_users_loads_from_any_of_its_names(tmp_path, held, counts):
+def test_parameter_tied_three_ways_loads_from_any_of_its_names(tmp_path, held, counts):
     model, source = thrice_tied()
     torch.save({n: t for n, t in source.state_dict().items() if n in held or n not in TIED}, tmp_path / "w")
     assert_computes(start(model, counts, tmp_path / "w")[0], source)
@@ -224,7 +224,7 @@ def net():
 
 
 @pytest.mark.parametrize("counts", [(6,), (2, 1, 3)])
-def test_an_own_model_that_shares_tensors_loads_from_a_file_that_holds_each_once(tmp_path, counts):
+def test_custom_model_with_shared_tensors_loads_from_a_deduplicated_file(tmp_path, counts):
     (tmp_path / "mine.py").write_text(SHARING)
     source = runpy.run_path(str(tmp_path / "mine.py"))["net"]()
     source(POINTS)  # moves the running statistics

@@ -1,4 +1,4 @@
-"""Checkpoints after a signal, by the clock and in the background, and the bare --resume, in one process."""
+"""Checkpoints on a signal, on a timer and in the background, and a bare --resume, all in one process."""
 
 from __future__ import annotations
 
@@ -163,7 +163,7 @@ def test_checkpoint_every_takes_steps_or_a_time() -> None:
             Settings(checkpoint="ck", checkpoint_every=wrong)
 
 
-def test_a_cut_in_the_next_segment_reaches_a_rank_that_has_not_begun_it() -> None:
+def test_early_stop_in_the_next_segment_applies_once_the_rank_starts_it() -> None:
     gate = BatchGate()
     gate.begin(0, 2)
     assert [gate.batch_index(k) for k in range(3)] == [0, 1, None]
@@ -176,7 +176,7 @@ def test_a_cut_in_the_next_segment_reaches_a_rank_that_has_not_begun_it() -> Non
 
 
 @pytest.mark.parametrize("even", [False, True])
-def test_a_cut_segment_has_exactly_the_batches_up_to_a_multiple_of_the_stride(even: bool) -> None:
+def test_segment_ended_early_has_exactly_the_batches_up_to_a_multiple_of_the_stride(even: bool) -> None:
     queue = WorkQueue(2, even=even)
     queue.begin(0, 10, 100)
     given = [queue.ask(0, k, 0.0) for k in range(3)]
@@ -187,7 +187,7 @@ def test_a_cut_segment_has_exactly_the_batches_up_to_a_multiple_of_the_stride(ev
     assert queue.end == (18 if even else 14) and sorted(given) == list(range(10, queue.end))
 
 
-def test_a_rank_that_has_missed_cuts_gets_the_same_segments_from_the_next_one_on() -> None:
+def test_rank_that_missed_early_stops_agrees_on_later_segments() -> None:
     schedule = StepSchedule(batches_per_epoch=10, epochs=2, checkpoint_every=0)
     present, absent = (Segments(step_schedule=schedule, pipelines=1, global_batches_per_epoch=10) for _ in range(2))
     for segment, batches in ((0, 3), (1, 5), (3, 12)):

@@ -1,4 +1,4 @@
-"""Large batches: LARS and LAMB are their papers' formulas, lbsgd is SGD over several batches at rates by hand."""
+"""Large-batch optimizers: LARS and LAMB match their papers; lbsgd is SGD with accumulation and a scaled LR."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def lbsgd_lars(w: Tensor, gradients: list[Tensor]) -> Tensor:
 
 
 def trained(name: str, weights: list[Tensor], gradients: list[list[Tensor]], **options: Any) -> list[Tensor]:
-    """The weights after as many updates as each has gradients."""
+    """Return the weights after one update per gradient."""
     parameters = [Parameter(w.clone()) for w in weights]
     factory = make_optimizer(name, learning_rate=ETA, momentum=MU, **{"weight_decay": DECAY, **options})
     optimizer = factory(parameters)
@@ -65,8 +65,8 @@ def trained(name: str, weights: list[Tensor], gradients: list[list[Tensor]], **o
     ("name", "rule", "options"),
     [("lars", lars, {}), ("lamb", lamb, {}), ("lbsgd", lbsgd_lars, {"warmup_strategy": "lars"})],
 )
-def test_every_layer_moves_as_the_papers_formula_says(name: str, rule: Rule, options: dict[str, Any]) -> None:
-    """A matrix, a bias, and a layer whose gradients are so small that its rate is the highest."""
+def test_layerwise_update_matches_the_papers_formula(name: str, rule: Rule, options: dict[str, Any]) -> None:
+    """Cover a matrix, a bias, and a layer whose tiny gradients give it the largest trust ratio."""
     generator = torch.Generator().manual_seed(0)
     shapes, sizes = [(5, 7), (7,), (3, 2, 2)], [1.0, 1.0, 1e-4]
     weights = [torch.randn(shape, generator=generator, dtype=torch.float64) for shape in shapes]
@@ -80,46 +80,46 @@ def test_every_layer_moves_as_the_papers_formula_says(name: str, rule: Rule, opt
 
 
 @pytest.mark.parametrize("name", ["lars", "lamb"])
-def test_a_layer_of_zeros_begins_to_move_and_one_without_gradient_stays(name: str) -> None:
+def test_zero_weights_are_updated_and_zero_gradients_change_nothing(name: str) -> None:
     zeros, ones = torch.zeros(3, 3), torch.ones(3, 3)
     moved, still = trained(name, [zeros, ones], [[ones], [zeros]], weight_decay=0.0)
     torch.testing.assert_close(moved, -ETA * ones)
     assert torch.equal(still, ones)
 
 
-def test_lamb_leaves_norms_and_biases_without_decay_to_adam() -> None:
+def test_lamb_is_plain_adam_for_vectors_without_weight_decay() -> None:
     one, w = torch.ones(4), torch.full((4,), 8.0)
     (found,) = trained("lamb", [w], [[one]], weight_decay=0.0)
     torch.testing.assert_close(found, w - ETA)
 
 
 @pytest.mark.parametrize(("strategy", "quarter"), [("linear", 2.75), ("power2", 1.4375), ("sqrt", 4.5)])
-def test_the_rate_of_eight_batches_grows_from_one_to_eight_times(strategy: str, quarter: float) -> None:
+def test_lr_multiplier_warms_up_from_one_to_the_accumulation_count(strategy: str, quarter: float) -> None:
     found = [multiplier(strategy, 8, seen=seen, warmup=100) for seen in (0, 25, 100, 101)]
     assert found == [1, quarter, 8, 8]
     assert [multiplier(strategy, 8, seen=seen, warmup=1) for seen in (0, 1)] == [1, 8]
     assert multiplier(strategy, 8, seen=0, warmup=0) == 8
 
 
-def test_an_update_holds_the_macrobatch_over_all_pipelines_and_at_least_a_batch_of_each() -> None:
-    with logged_lines() as said:
+def test_macrobatch_size_sets_accumulation_with_at_least_one_batch_per_pipeline() -> None:
+    with logged_lines() as lines:
         for size, scale in {0: 1, 10: 1, 64: 1, 65: 2, 512: 8}.items():
             settings = Settings(optimizer="lbsgd", batch_size=32, macrobatch_size=size)
-            told = with_macrobatch(settings, pipelines=2)
-            assert told.accumulate == batches_per_update(settings, pipelines=2) == scale
-            assert with_macrobatch(told, pipelines=2) == told
-        assert said == ["--macrobatch-size 10 is raised to 64, a batch of every pipeline"]
+            adjusted = with_macrobatch(settings, pipelines=2)
+            assert adjusted.accumulate == batches_per_update(settings, pipelines=2) == scale
+            assert with_macrobatch(adjusted, pipelines=2) == adjusted
+        assert lines == ["--macrobatch-size 10 is raised to 64, a batch of every pipeline"]
 
 
-def test_the_shorter_update_at_an_epochs_end_has_a_rate_for_as_many_batches_as_it_has() -> None:
-    """10 batches an epoch, 4 an update: after the updates of the first of two epochs 4, 8 and 10 of 20 are seen."""
+def test_short_last_update_of_an_epoch_scales_the_lr_by_its_own_batch_count() -> None:
+    """With 10 batches per epoch and 4 per update, the first epoch's updates end at 4, 8 and 10 of 20 warmup batches."""
     settings = Settings(optimizer="lbsgd", accumulate=4, warmup_epochs=2, learning_rate=1.0, lr_schedule="constant")
     rate = make_learning_rate(settings, updates_per_epoch=3, batches_per_epoch=10)
     growing = [1 + 3 * 4 / 20, 1 + 3 * 8 / 20, 1 + 1 * 10 / 20, 1 + 3 * 14 / 20, 1 + 3 * 18 / 20]
     assert [rate(update) for update in range(9)] == pytest.approx([*growing, 2, 4, 4, 2])
 
 
-def test_lbsgd_warms_up_over_five_epochs_unless_told_and_with_lars_not_at_all() -> None:
+def test_lbsgd_warmup_defaults_to_five_epochs_and_is_off_with_lars() -> None:
     def rates(**given: Any) -> list[float]:
         settings = Settings(optimizer="lbsgd", accumulate=3, learning_rate=1.0, **given)
         rate = make_learning_rate(settings, updates_per_epoch=10)
@@ -130,20 +130,20 @@ def test_lbsgd_warms_up_over_five_epochs_unless_told_and_with_lars_not_at_all() 
     assert rates(warmup_strategy="lars") == [1.0] * 5
 
 
-def test_a_run_with_lbsgd_is_one_with_sgd_over_as_many_batches_at_the_rates_by_hand(
+def test_lbsgd_run_matches_sgd_with_accumulation_and_a_manual_lr_schedule(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """An epoch is one update of 6 batches: rates 0.02 (1 + 5 / 2), then 0.02 * 6 for good."""
+    """An epoch is one update of 6 batches, with learning rate 0.02 * (1 + 5 / 2) and then 0.02 * 6."""
     common: dict[str, Any] = {"epochs": 5, "validate_every": 0}
     large: dict[str, Any] = {"optimizer": "lbsgd", "macrobatch_size": 44, "lr_schedule": "constant", "warmup_epochs": 2}
     run_here(tmp_path / "large", learning_rate=0.02, **large, **common)
     assert "lbsgd: 6 batch(es) an update, linear warm-up over 2 updates" in capsys.readouterr().out
-    regular_layouts: dict[str, Any] = {
+    manual_schedule: dict[str, Any] = {
         "lr_schedule": "step",
         "lr_milestones": (1,),
         "lr_factor": 6 / 3.5,
         "warmup_epochs": 0,
     }
-    run_here(tmp_path / "plain", learning_rate=0.02 * 3.5, accumulate=6, **regular_layouts, **common)
+    run_here(tmp_path / "plain", learning_rate=0.02 * 3.5, accumulate=6, **manual_schedule, **common)
     assert losses(tmp_path / "large") == pytest.approx(losses(tmp_path / "plain"), rel=1e-6)
     assert len(set(losses(tmp_path / "large"))) == 5

@@ -37,7 +37,7 @@ def test_every_setting_has_a_value_for_checkpoints_that_lack_it():
     assert migrate_settings(FIRST_RELEASE).keys() == fields, "a field that is removed or renamed needs a migration"
 
 
-def test_the_first_release_s_defaults_become_valid_settings_with_the_values_of_that_time():
+def test_first_release_defaults_migrate_to_valid_settings_with_their_original_values():
     settings = restore_settings(FIRST_RELEASE)
     assert (settings.synchroniser, settings.local_steps, settings.norm) == ("allreduce", None, "batch")
     assert (settings.momentum, settings.learning_rate, settings.adam_betas) == (0.9, 0.1, (0.9, 0.999))
@@ -49,7 +49,7 @@ def test_local_steps_of_a_run_with_local_sgd_are_kept(steps):
 
 
 @pytest.mark.parametrize("settings", [default_settings("bert"), Settings(sync="d_psgd", local_steps=4, nan="warn")])
-def test_today_s_settings_are_not_changed(settings):
+def test_current_settings_are_unchanged_by_migration(settings):
     stored = json.loads(json.dumps(settings.to_values()))
     assert migrate_settings(stored) == stored
     assert restore_settings(stored) == settings

@@ -1,4 +1,4 @@
-"""Learning rates against their formulas, update rules against theirs."""
+"""Learning-rate schedules and optimizers, checked against their formulas."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PER_EPOCH = 10
 
 
 def rates(count: int, *, photos: bool = False, **given: object) -> list[float]:
-    """The first `count` rates of ten updates per epoch."""
+    """Return the first `count` learning rates, with ten updates per epoch."""
     rate = make_learning_rate(Settings(**given), updates_per_epoch=PER_EPOCH, photos=photos)
     return [rate(update) for update in range(count)]
 
@@ -38,10 +38,10 @@ def test_resnet_warms_up_over_one_epoch_from_a_tenth_to_the_whole() -> None:
     ("dataset", "factor", "every"),
     [("imagenet", 0.2, 30), ("cifar100", 0.1, 60), ("cifar10", 0.1, 60), ("digits", 0.1, 60)],
 )
-def test_the_reference_decays_at_the_end_of_an_epoch(dataset: str, factor: float, every: int) -> None:
+def test_sdpipe_schedule_decays_at_epoch_boundaries(dataset: str, factor: float, every: int) -> None:
     curve = rates(2000, photos=dataset in datasets.PHOTOS, epochs=200, learning_rate=0.1)
     for epoch in range(1, 200):
-        finished = epoch - 1  # the index of the last finished epoch, which the reference decays by
+        finished = epoch - 1  # SDPipe decays by the index of the last finished epoch
         assert curve[epoch * PER_EPOCH] == curve[epoch * PER_EPOCH + 9] == 0.1 * factor ** (finished // every)
     first_decayed = next(n for n, rate in enumerate(curve) if n >= PER_EPOCH and rate < 0.1) // PER_EPOCH
     assert first_decayed == every + 1
@@ -74,27 +74,27 @@ def test_step_without_milestones_acts_at_one_half_and_three_quarters() -> None:
         ("cosine", lambda t: (1 + math.cos(math.pi * t)) / 2),
     ],
 )
-def test_after_the_warm_up_the_curve_is_its_formula(name: str, formula) -> None:
+def test_schedule_matches_its_formula_after_warmup(name: str, formula) -> None:
     curve = rates(60, lr_schedule=name, epochs=5, warmup_steps=20, learning_rate=2.0)
     assert curve[:20] == pytest.approx([2.0 * (n + 1) / 20 for n in range(20)])
     expected = [2.0 * formula(min(1.0, (n - 20) / 30)) for n in range(20, 60)]
     assert curve[20:] == pytest.approx(expected)
 
 
-def test_poly_falls_by_the_power_that_it_is_told() -> None:
+def test_poly_schedule_uses_lr_power() -> None:
     curve = rates(10, lr_schedule="poly", lr_power=3.0, epochs=1, warmup_steps=0, learning_rate=2.0)
     assert curve == pytest.approx([2.0 * (1 - n / 10) ** 3 for n in range(10)])
 
 
-def test_pieces_of_a_rate_are_drawn_from_end_to_end() -> None:
-    """Up, down, and then 3 / (epoch - 1)."""
+def test_piecewise_schedule_interpolates_each_piece() -> None:
+    """The learning rate rises, falls, and then follows 3 / (epoch - 1)."""
     pieces = "2:0.2:1/4:1:0.6/8:1:0.4285714285714286:convex"
     found = rates(10 * 10, lr_schedule="pieces", lr_pieces=pieces, epochs=10, warmup_steps=0)
     assert found[::10] == pytest.approx([0.2, 0.6, 1, 0.8, 1, 3 / 4, 3 / 5, 3 / 6, 3 / 7, 3 / 7])
 
 
 @pytest.mark.parametrize("pieces", ["2:0.1", "2:1:0/1:0:1", "2:1:0:convex", "2:1:0:round", "2:-1:0", "x"])
-def test_a_rate_in_pieces_that_do_not_fit_is_refused(pieces: str) -> None:
+def test_invalid_lr_pieces_are_rejected(pieces: str) -> None:
     with pytest.raises(UserError, match=f"^--lr-pieces {pieces}: expected END:FROM:TO"):
         Settings(lr_schedule="pieces", lr_pieces=pieces)
 
@@ -103,7 +103,7 @@ def test_a_warm_up_longer_than_the_run_never_divides_by_zero() -> None:
     assert rates(20, lr_schedule="cosine", epochs=1, warmup_steps=40)[-1] == pytest.approx(0.1 * 20 / 40)
 
 
-def test_a_rate_is_a_pure_function_so_a_resumed_or_shorter_run_follows_the_same_curve() -> None:
+def test_lr_is_a_pure_function_of_the_update_and_ignores_max_steps() -> None:
     for name in ("reference", "constant", "step", "poly", "cosine"):
         whole = make_learning_rate(Settings(lr_schedule=name), updates_per_epoch=PER_EPOCH)
         short = make_learning_rate(Settings(lr_schedule=name, max_steps=5), updates_per_epoch=PER_EPOCH)
@@ -111,7 +111,7 @@ def test_a_rate_is_a_pure_function_so_a_resumed_or_shorter_run_follows_the_same_
         assert backwards[::-1] == [short(update) for update in range(900)]
 
 
-def test_an_epoch_without_an_update_is_the_users_mistake() -> None:
+def test_epoch_without_updates_raises_user_error() -> None:
     with pytest.raises(UserError, match=r"--batch-size 128 .* give a smaller batch"):
         make_learning_rate(Settings(), updates_per_epoch=0)
 
@@ -132,7 +132,7 @@ def example(size: int = 48) -> tuple[Tensor, list[Tensor]]:
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
-def test_sgd_is_its_formula(nesterov: bool) -> None:
+def test_sgd_matches_its_formula(nesterov: bool) -> None:
     weights, gradients = example()
     w, v = weights.clone(), torch.zeros_like(weights)
     for gradient in gradients:
@@ -143,7 +143,7 @@ def test_sgd_is_its_formula(nesterov: bool) -> None:
     torch.testing.assert_close(run(factory, weights, gradients), w)
 
 
-def test_adamw_is_its_formula() -> None:
+def test_adamw_matches_its_formula() -> None:
     weights, gradients = example()
     w, m, v = weights.clone(), torch.zeros_like(weights), torch.zeros_like(weights)
     for n, g in enumerate(gradients, 1):
@@ -155,7 +155,7 @@ def test_adamw_is_its_formula() -> None:
 
 
 @pytest.mark.parametrize("name", ["sgd", "adamw"])
-def test_where_a_flat_is_cut_at_sixteens_does_not_change_a_bit(name: str) -> None:
+def test_splitting_a_flat_buffer_at_multiples_of_16_is_bit_exact(name: str) -> None:
     weights, gradients = example(size=16 * 40)
     plain = make_optimizer(name, learning_rate=0.1, weight_decay=0.01, fused=False)
     fused = make_optimizer(name, learning_rate=0.1, weight_decay=0.01)
@@ -170,7 +170,7 @@ def test_where_a_flat_is_cut_at_sixteens_does_not_change_a_bit(name: str) -> Non
 
 
 @pytest.mark.parametrize("name", ["adagrad", "signum"])
-def test_rules_that_torch_lacks_are_those_of_mxnet(name: str) -> None:
+def test_adagrad_and_signum_match_mxnet(name: str) -> None:
     weights, gradients = example(size=8)
     w, h, m = weights.double(), torch.zeros(8).double(), torch.zeros(8).double()
     for gradient in gradients:
@@ -181,36 +181,36 @@ def test_rules_that_torch_lacks_are_those_of_mxnet(name: str) -> None:
     torch.testing.assert_close(found, w.float())
 
 
-def test_an_unknown_rule_lists_the_known_ones() -> None:
+def test_unknown_optimizer_error_lists_the_choices() -> None:
     with pytest.raises(UserError, match="unknown optimizer 'lbnag'; choose from sgd, adamw, lars, lamb, lbsgd"):
         make_optimizer("lbnag", learning_rate=0.1)
 
 
 def group_of(settings: Settings) -> dict[str, Any]:
-    """What the rule of these settings is told."""
+    """Return the parameter group of the optimizer that these settings build."""
     (group,) = make_optimizer_factory(settings)([Parameter(torch.zeros(2))]).param_groups
     return group
 
 
 @pytest.mark.parametrize("name", ["adamw", "lamb", "adam"])
-def test_adams_numbers_reach_the_rule(name: str) -> None:
+def test_adam_betas_and_eps_reach_the_optimizer(name: str) -> None:
     group = group_of(Settings(optimizer=name, adam_betas=(0.8, 0.98), adam_eps=1e-5))
     assert (group["betas"], group["eps"]) == ((0.8, 0.98), 1e-5)
 
 
-def test_eps_is_the_references_for_adamw_and_the_papers_for_lamb() -> None:
+def test_default_eps_follows_sdpipe_for_adamw_and_the_paper_for_lamb() -> None:
     assert [group_of(Settings(optimizer=name))["eps"] for name in ("adamw", "lamb")] == [1e-7, 1e-6]
 
 
-def test_every_rule_that_may_be_chosen_is_there() -> None:
+def test_every_optimizer_choice_can_be_built() -> None:
     (flag,) = (flag for flag in FLAGS if flag.field == "optimizer")
     assert all(group_of(Settings(optimizer=name))["lr"] == 0.1 for name in flag.choices_for("resnet"))
 
 
 @pytest.mark.parametrize(("scale", "factor"), [("none", 1.0), ("linear", 12.0), ("sqrt", 12**0.5)])
-def test_the_rate_is_scaled_by_the_batches_of_an_update_all_along_its_curve(scale: str, factor: float) -> None:
+def test_scale_lr_multiplies_the_whole_schedule(scale: str, factor: float) -> None:
     settings = Settings(scale_lr=scale, accumulate=3, learning_rate=0.1, lr_schedule="cosine", epochs=4)
     plain = make_learning_rate(settings, updates_per_epoch=10)
-    told = make_learning_rate(with_scaled_lr(settings, pipelines=4), updates_per_epoch=10)
-    assert [told(update) for update in range(40)] == pytest.approx([factor * plain(update) for update in range(40)])
+    scaled = make_learning_rate(with_scaled_lr(settings, pipelines=4), updates_per_epoch=10)
+    assert [scaled(update) for update in range(40)] == pytest.approx([factor * plain(update) for update in range(40)])
     assert with_scaled_lr(Settings(scale_lr=scale), pipelines=1).learning_rate == pytest.approx(0.1)

@@ -1,4 +1,4 @@
-"""Places of results are tried before the first step; weights that cannot be written there are put somewhere else."""
+"""Output paths are checked before the first step; weights that cannot be exported go to a fallback location."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from pipeline.train.profiling.profile_cache import ProfileCache
 from tests.helpers.tiny_task import ROOT, run_here, tiny_settings, tiny_task
 
 
-def test_each_rank_tries_what_it_will_write(tmp_path: Path) -> None:
+def test_each_rank_checks_only_the_outputs_it_writes(tmp_path: Path) -> None:
     settings = tiny_settings(tmp_path, checkpoint="c", export="e", profile="p", trace="t")
 
     def names(pipeline: int, stage: int) -> set[str]:
@@ -43,16 +43,14 @@ def test_each_rank_tries_what_it_will_write(tmp_path: Path) -> None:
         ("whole file", "folder", "Is a directory"),
     ],
 )
-def test_a_place_that_cannot_be_written_is_named_with_who_found_it(
-    tmp_path: Path, kind: str, place: str, why: str
-) -> None:
+def test_unwritable_path_is_reported_with_rank_and_host(tmp_path: Path, kind: str, place: str, why: str) -> None:
     (tmp_path / "file").write_text("")
     (tmp_path / "folder").mkdir()
     with pytest.raises(UserError, match=rf"^--out .*{place}: cannot be written \({why}\), as rank 3 on w1 found"):
         check_outputs_writable([Output("out", tmp_path / place, kind)], rank=3, host="w1")
 
 
-def test_a_trial_leaves_nothing_behind_and_touches_nothing(tmp_path: Path) -> None:
+def test_writability_check_leaves_no_files_and_keeps_existing_ones(tmp_path: Path) -> None:
     (tmp_path / "m.jsonl").write_text("kept\n")
     outputs = [
         Output("out", tmp_path / "new" / "out", "folder"),
@@ -66,7 +64,7 @@ def test_a_trial_leaves_nothing_behind_and_touches_nothing(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("name", ["checkpoint", "export", "out", "metrics", "runs"])
-def test_nothing_is_trained_when_a_place_cannot_be_written(tmp_path: Path, name: str) -> None:
+def test_unwritable_output_fails_before_training(tmp_path: Path, name: str) -> None:
     (tmp_path / "file").write_text("")
     given: dict[str, Any] = {name: str(tmp_path / "file" / "x")}
     with pytest.raises(UserError, match=rf"^--{name} .*file/x: cannot be written \(Not a directory\)"):
@@ -74,7 +72,7 @@ def test_nothing_is_trained_when_a_place_cannot_be_written(tmp_path: Path, name:
     assert not (tmp_path / "metrics.jsonl").exists(), "training begins with the settings in it"
 
 
-def test_blocks_are_not_measured_when_their_costs_cannot_be_kept(tmp_path: Path) -> None:
+def test_unwritable_profile_path_fails_before_profiling(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     settings = tiny_settings(tmp_path, profile=str(tmp_path / "file" / "x"))
     world = join_world(None, timeout_s=60, directory=ROOT)
@@ -90,7 +88,7 @@ def test_blocks_are_not_measured_when_their_costs_cannot_be_kept(tmp_path: Path)
         ({"checkpoint": "{folder}/used"}, "there are checkpoints of an earlier run in it"),
     ],
 )
-def test_what_is_wrong_is_said_before_minutes_of_measuring(
+def test_configuration_errors_are_raised_before_profiling(
     wrong: dict[str, Any], said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_here(tmp_path, checkpoint=str(tmp_path / "used"), max_steps=1)
@@ -102,7 +100,7 @@ def test_what_is_wrong_is_said_before_minutes_of_measuring(
         run_here(tmp_path, pipeline="interleaved", stages_per_worker=2, partition="balanced", **wrong)
 
 
-def test_weights_that_cannot_be_exported_are_put_somewhere_else(
+def test_failed_export_saves_the_weights_to_a_fallback_location(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
@@ -119,7 +117,9 @@ def test_weights_that_cannot_be_exported_are_put_somewhere_else(
     assert (tmp_path / "out" / "summary.txt").exists(), "everything else is written"
 
 
-def test_the_parts_stay_when_there_is_no_room_for_the_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_merge_keeps_the_parts_and_prints_a_working_retry_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "m.safetensors"
 
     def full(*_: object, **__: object) -> None:
@@ -134,7 +134,7 @@ def test_the_parts_stay_when_there_is_no_room_for_the_whole(tmp_path: Path, monk
     assert load_file(path)
 
 
-def test_the_parts_of_all_stages_are_the_whole_model_under_all_its_names(tmp_path: Path) -> None:
+def test_rescued_weights_include_tied_aliases(tmp_path: Path) -> None:
     weight = torch.arange(4.0)
     said = rescue_weights(
         {"model.embed.weight": weight}, {"head.weight": "embed.weight"}, stage=0, stages=2, host="w0", folder=tmp_path
@@ -145,14 +145,14 @@ def test_the_parts_of_all_stages_are_the_whole_model_under_all_its_names(tmp_pat
     assert tensors.keys() == {"embed.weight", "head.weight"} and torch.equal(tensors["head.weight"], weight)
 
 
-def test_nothing_is_rescued_that_is_not_worth_it_and_a_failure_is_said(tmp_path: Path) -> None:
+def test_rescue_skips_non_finite_weights_and_reports_its_own_failure(tmp_path: Path) -> None:
     broken = {"model.w": torch.tensor([float("nan")])}
     assert "not finite" in rescue_weights(broken, {}, stage=1, stages=2, host="w0", folder=tmp_path)
     fine, nowhere = {"model.w": torch.ones(2)}, tmp_path / "nowhere"
     assert "nor could" in rescue_weights(fine, {}, stage=1, stages=2, host="w0", folder=nowhere)
 
 
-def test_a_log_that_cannot_be_written_any_more_is_said_once_and_ends_nothing(
+def test_failing_log_writer_warns_once_and_the_others_continue(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     class Full:

@@ -1,4 +1,4 @@
-"""--lr-schedule plateau: the rate falls as torch's does, on all ranks at once, and is gone on with."""
+"""--lr-schedule plateau: matches torch's ReduceLROnPlateau, acts on all ranks at once, and survives a resume."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PLATEAU: dict[str, Any] = {"lr_schedule": "plateau", "lr_patience": 1}
 
 
 @pytest.mark.parametrize("patience", [0, 1, 3])
-def test_the_rate_falls_when_torchs_does(patience: int) -> None:
+def test_plateau_matches_torch_reduce_lr_on_plateau(patience: int) -> None:
     optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)
     theirs, ours = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=patience), Plateau()
     for loss in (nan, 2.0, 1.5, 1.6, 1.49999, 1.7, nan, 1.5, 1.4, 1.4, 1.3, 1.4, 1.4, 1.4, 1.4, 1.4):
@@ -32,15 +32,15 @@ def test_the_rate_falls_when_torchs_does(patience: int) -> None:
 
 
 @pytest.mark.parametrize("plateau", [Plateau(), Plateau(seen=7, scale=0.1, waited=2, best=1 / 3)])
-def test_a_joiner_takes_the_plateau_of_its_giver(plateau: Plateau) -> None:
-    giver, joiner = PlateauState(), PlateauState()
-    giver.plateau, joiner.plateau = plateau, Plateau(seen=1, best=9.0)
-    States([joiner]).copy_from({}, json.loads(json.dumps(States([giver]).values(), allow_nan=False)))
+def test_joining_replica_copies_the_plateau_state(plateau: Plateau) -> None:
+    source, joiner = PlateauState(), PlateauState()
+    source.plateau, joiner.plateau = plateau, Plateau(seen=1, best=9.0)
+    States([joiner]).copy_from({}, json.loads(json.dumps(States([source]).values(), allow_nan=False)))
     assert joiner.plateau == plateau
 
 
-def ended(folder: Path, **options: Any) -> list[torch.Tensor]:
-    """After six epochs of two updates, at a rate that moves weights, but makes no loss better."""
+def final_tensors(folder: Path, **options: Any) -> list[torch.Tensor]:
+    """Return the checkpoint after six epochs of two updates, at an LR that moves weights but not the loss."""
     usual: dict[str, Any] = {"epochs": 6, "learning_rate": 1e-6, "lr_factor": 0.5, "warmup_epochs": 0}
     usual |= {"task": {"train_size": 32}, "pipelines": 2, "checkpoint": str(folder / "ck")}
     train_here(folder, **usual | options)
@@ -48,16 +48,16 @@ def ended(folder: Path, **options: Any) -> list[torch.Tensor]:
 
 
 @pytest.mark.parametrize("sync", ["allreduce", "parallel_choco"])
-def test_all_replicas_go_as_if_they_had_known_the_epochs(tmp_path: Path, sync: str) -> None:
-    known = ended(tmp_path / "step", sync=sync, lr_schedule="step", lr_milestones=(3, 5))
-    assert all(map(torch.equal, known, ended(tmp_path / "whole", sync=sync, **PLATEAU)))
-    middle = str(tmp_path / "whole" / "ck" / "step-00000008")  # it has fallen once, and waited once since
-    assert all(map(torch.equal, known, ended(tmp_path / "resumed", sync=sync, resume=middle, **PLATEAU)))
-    assert not all(map(torch.equal, known, ended(tmp_path / "patient", sync=sync, lr_schedule="plateau")))
+def test_plateau_run_matches_the_equivalent_step_schedule_also_after_resume(tmp_path: Path, sync: str) -> None:
+    known = final_tensors(tmp_path / "step", sync=sync, lr_schedule="step", lr_milestones=(3, 5))
+    assert all(map(torch.equal, known, final_tensors(tmp_path / "whole", sync=sync, **PLATEAU)))
+    middle = str(tmp_path / "whole" / "ck" / "step-00000008")  # one reduction so far, and one bad epoch since
+    assert all(map(torch.equal, known, final_tensors(tmp_path / "resumed", sync=sync, resume=middle, **PLATEAU)))
+    assert not all(map(torch.equal, known, final_tensors(tmp_path / "patient", sync=sync, lr_schedule="plateau")))
 
 
 @pytest.mark.parametrize("sync", ["allreduce", "d_psgd"])
-def test_stages_that_know_no_loss_lower_their_rate_at_the_same_update(tmp_path: Path, sync: str) -> None:
+def test_stages_without_the_loss_reduce_the_lr_at_the_same_update(tmp_path: Path, sync: str) -> None:
     def epochs(run: str, **more: Any) -> list[tuple[float, float]]:
         metrics = tmp_path / f"{run}.jsonl"
         more |= {"pipeline": "gpipe", "sync": sync, "epochs": 8, "learning_rate": 1.0, "lr_factor": 0.5}
@@ -70,11 +70,11 @@ def test_stages_that_know_no_loss_lower_their_rate_at_the_same_update(tmp_path: 
     assert falls and found == epochs("step", lr_schedule="step", lr_milestones=falls, warmup_epochs=0)
 
 
-def test_validations_of_the_warm_up_and_of_a_run_cut_short_do_not_count(tmp_path: Path) -> None:
+def test_validations_during_warmup_or_at_max_steps_do_not_count(tmp_path: Path) -> None:
     options: dict[str, Any] = {"warmup_epochs": 2}
-    known = ended(tmp_path / "step", lr_schedule="step", lr_milestones=(4,), **options)
-    ended(tmp_path, max_steps=5, **PLATEAU, **options)
-    assert all(map(torch.equal, known, ended(tmp_path, resume="", **PLATEAU, **options)))
+    known = final_tensors(tmp_path / "step", lr_schedule="step", lr_milestones=(4,), **options)
+    final_tensors(tmp_path, max_steps=5, **PLATEAU, **options)
+    assert all(map(torch.equal, known, final_tensors(tmp_path, resume="", **PLATEAU, **options)))
 
 
 @pytest.mark.parametrize(
@@ -85,6 +85,6 @@ def test_validations_of_the_warm_up_and_of_a_run_cut_short_do_not_count(tmp_path
         ({**PLATEAU, "lr_factor": 10.0}, "the learning rate would not fall"),
     ],
 )
-def test_what_would_never_lower_the_rate_is_refused(given: dict[str, Any], expected: str) -> None:
+def test_options_that_could_never_reduce_the_lr_are_rejected(given: dict[str, Any], expected: str) -> None:
     with pytest.raises(UserError, match=expected):
         Settings(**given)

@@ -1,4 +1,4 @@
-"""Weights to start from: the logits are those of the model they came from, however the model is cut."""
+"""--init with pretrained weights: the logits match the source model under any partition."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def stages_of(model: LayeredModel, counts: Sequence[int]) -> list[Stage]:
 
 
 def start(model: LayeredModel, counts: Sequence[int], path: Path, *, partial: bool = False) -> tuple[list[Stage], str]:
-    """The stages of `model` with the weights of `path`, and what is said of them."""
+    """Return the stages of `model` initialised from `path`, and the log line about the load."""
     stages = stages_of(model, counts)
     lines = set()
     for stage in stages:
@@ -55,8 +55,8 @@ def logits(stages: Sequence[Stage], *inputs: Tensor) -> tuple[Tensor, ...]:
     return inputs
 
 
-def torchvisions(classes: int = 10) -> torch.nn.Module:
-    """A ResNet-18 of torchvision's whose statistics are not the initial ones."""
+def torchvision_resnet(classes: int = 10) -> torch.nn.Module:
+    """Build a torchvision ResNet-18 with non-default BatchNorm statistics."""
     torch.manual_seed(3)
     model = resnet18(num_classes=classes)
     model(torch.randn(8, 3, 64, 64))
@@ -99,10 +99,10 @@ WRITERS: dict[str, Callable[[dict[str, Tensor], Path], object]] = {
 @pytest.mark.parametrize(
     "counts", [pytest.param((10,), marks=thorough), pytest.param((3, 7), marks=thorough), (2, 3, 3, 2)]
 )
-def test_a_resnet_of_torchvisions_gives_its_logits_in_any_number_of_stages(
+def test_torchvision_resnet_reproduces_its_logits_in_any_number_of_stages(
     tmp_path: Path, name: str, counts: tuple[int, ...]
 ) -> None:
-    source = torchvisions()
+    source = torchvision_resnet()
     WRITERS[name](source.state_dict(), tmp_path / name)
     stages, line = start(ours(), counts, tmp_path / name)
     assert line == f"initial weights from {tmp_path / name}: {len(source.state_dict())} tensors"
@@ -112,7 +112,7 @@ def test_a_resnet_of_torchvisions_gives_its_logits_in_any_number_of_stages(
 
 @pytest.mark.parametrize("shard", ["1GB", "10KB"])
 @pytest.mark.parametrize("counts", [(4,), (1, 3), (1, 2, 1)])
-def test_a_bert_of_transformers_gives_its_logits_with_its_tied_weight(
+def test_transformers_bert_with_tied_weights_reproduces_its_logits(
     tmp_path: Path, shard: str, counts: tuple[int, ...]
 ) -> None:
     source = transformers_model()
@@ -128,7 +128,7 @@ def test_a_bert_of_transformers_gives_its_logits_with_its_tied_weight(
     torch.testing.assert_close(sentences, theirs.seq_relationship_logits, rtol=1e-5, atol=1e-5)
 
 
-def test_names_of_early_berts_are_known(tmp_path: Path) -> None:
+def test_legacy_bert_parameter_names_are_mapped(tmp_path: Path) -> None:
     state = transformers_model().state_dict()
     old = {
         name.replace("LayerNorm.weight", "LayerNorm.gamma").replace("LayerNorm.bias", "LayerNorm.beta"): tensor.clone()
@@ -142,8 +142,8 @@ def test_names_of_early_berts_are_known(tmp_path: Path) -> None:
     assert torch.equal(norm, state["bert.embeddings.LayerNorm.weight"])
 
 
-def test_a_head_of_another_size_is_left_out_only_when_asked_and_named(tmp_path: Path) -> None:
-    source = torchvisions(classes=7)
+def test_mismatched_head_is_reinitialised_only_with_init_partial(tmp_path: Path) -> None:
+    source = torchvision_resnet(classes=7)
     path = tmp_path / "m.pth"
     torch.save(source.state_dict(), path)
     with pytest.raises(UserError, match=r"of another size: fc.weight, fc.bias; --init-partial leaves heads out$"):
@@ -155,20 +155,20 @@ def test_a_head_of_another_size_is_left_out_only_when_asked_and_named(tmp_path: 
     assert torch.equal(state["model.layer4.0.conv1.weight"], source.state_dict()["layer4.0.conv1.weight"])
 
 
-def test_missing_and_superfluous_names_are_named_in_one_line(tmp_path: Path) -> None:
-    state = torchvisions().state_dict()
+def test_missing_and_unexpected_keys_are_reported_in_one_line(tmp_path: Path) -> None:
+    state = torchvision_resnet().state_dict()
     del state["layer1.0.conv1.weight"], state["fc.bias"]
     state["classifier.weight"] = torch.ones(1)
     torch.save(state, tmp_path / "m.pth")
     with pytest.raises(UserError) as failed:
         start(ours(), (10,), tmp_path / "m.pth")
-    said = str(failed.value)
-    assert "missing: layer1.0.conv1.weight, fc.bias; superfluous: classifier.weight" in said and "\n" not in said
+    message = str(failed.value)
+    assert "missing: layer1.0.conv1.weight, fc.bias; superfluous: classifier.weight" in message and "\n" not in message
     with pytest.raises(UserError, match=r"missing: layer1.0.conv1.weight$"):
         start(ours(), (10,), tmp_path / "m.pth", partial=True)
 
 
-def test_a_bert_for_another_task_starts_with_what_it_has(tmp_path: Path) -> None:
+def test_init_partial_loads_a_masked_lm_bert_with_fresh_pretraining_heads(tmp_path: Path) -> None:
     source = transformers_model("BertForMaskedLM")
     source.save_pretrained(tmp_path)
     with pytest.raises(UserError, match=r"missing: .*bert.pooler.dense.weight"):
@@ -181,13 +181,13 @@ def test_a_bert_for_another_task_starts_with_what_it_has(tmp_path: Path) -> None
     torch.testing.assert_close(logits(stages, ids, segments, mask)[0], theirs, rtol=1e-5, atol=1e-5)
 
 
-def test_a_folder_of_another_configuration_is_refused_though_its_names_and_sizes_fit(tmp_path: Path) -> None:
+def test_different_config_is_rejected_even_if_names_and_shapes_match(tmp_path: Path) -> None:
     transformers_model(num_attention_heads=4).save_pretrained(tmp_path)
     with pytest.raises(UserError, match=r"its config.json has num_attention_heads 4, this model 2; .*--bert-config"):
         start(bert(), (4,), tmp_path)
 
 
-def test_a_model_that_ties_cannot_start_from_one_that_does_not(tmp_path: Path) -> None:
+def test_tied_model_rejects_untied_weights(tmp_path: Path) -> None:
     source = transformers_model(tie_word_embeddings=False)
     torch.save(source.state_dict(), tmp_path / "m.bin")
     with pytest.raises(UserError, match=r"cls.predictions.decoder.weight and .* differ, .*give --untied"):
@@ -205,7 +205,7 @@ class Bomb:
 
 
 @pytest.mark.parametrize("name", ["bomb.pth", "text.pth", "text.safetensors", "empty.pth", "nowhere.pth", "folder"])
-def test_what_cannot_be_read_is_one_line_and_nothing_in_it_is_run(
+def test_unreadable_or_malicious_file_gives_a_one_line_error_and_runs_no_code(
     tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,4 @@
-"""Resuming: a run that was interrupted ends where the uninterrupted one does, and what may change may change."""
+"""--resume: a resumed run matches the uninterrupted one, and only the permitted options may change."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ SYNCHRONISERS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", ["diloco", pytest.param("slowmo after initial steps", marks=thorough)])
-def test_local_sgd_goes_on_where_it_was_with_another_number_of_stages(tmp_path: Path, name: str) -> None:
-    """Resumed at update 6 it repeats no warm start, averages at 9 with its momentum, and drops out other numbers."""
+def test_local_sgd_resumes_bit_for_bit_with_a_different_stage_count(tmp_path: Path, name: str) -> None:
+    """Resumed at update 6, the run skips the warm start, averages at 9 with its momentum and uses new dropout masks."""
     options: dict[str, Any] = {"local_sgd": True, "local_steps": 3, "momentum": 0.0, **SYNCHRONISERS[name]}
     options |= {
         "task": {"train_size": 64, "dropout": 0.2},
@@ -66,8 +66,8 @@ def test_local_sgd_goes_on_where_it_was_with_another_number_of_stages(tmp_path: 
     ],
     ids=lambda options: options["sync"],
 )
-def test_replicas_that_differ_go_on_as_they_were(tmp_path: Path, options: dict[str, Any]) -> None:
-    """Each with its own weights, momentum and what compression has left out; the end is that of the whole run."""
+def test_resume_restores_per_replica_state_bit_for_bit(tmp_path: Path, options: dict[str, Any]) -> None:
+    """Each replica restores its own weights, momentum and error-feedback residual."""
     options = {**options, "task": {"train_size": 96}, "epochs": 3, "checkpoint_every": 5, "keep": 99}
     whole, resumed = tmp_path / "whole", tmp_path / "resumed"
     heturun(whole, "local_1x3", launcher="threads", checkpoint=str(whole / "ck"), **options)
@@ -77,7 +77,7 @@ def test_replicas_that_differ_go_on_as_they_were(tmp_path: Path, options: dict[s
     assert one.keys() == two.keys() and all(torch.equal(one[key], two[key]) for key in one)
 
 
-def test_what_was_trained_is_validated_alone(tmp_path: Path) -> None:
+def test_evaluate_from_a_checkpoint_reproduces_the_validation_loss(tmp_path: Path) -> None:
     run_here(tmp_path, checkpoint=str(tmp_path / "ck"), epochs=1, metrics=str(tmp_path / "trained"))
     run_here(tmp_path, resume=str(tmp_path / "ck"), evaluate=True, metrics=str(tmp_path / "again"))
     first, again = (
@@ -97,7 +97,9 @@ def test_a_run_with_another_optimizer_is_refused_in_one_line(tmp_path: Path) -> 
         run_here(tmp_path, resume=str(tmp_path / "ck"), optimizer="adamw", max_steps=4)
 
 
-def test_the_loss_scale_of_a_float16_run_stays_there(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_fp16_loss_scale_is_dropped_when_resuming_at_another_precision(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     options: dict[str, Any] = {"checkpoint": str(tmp_path / "ck"), "keep": 9}
     run_here(tmp_path / "begun", amp="fp16", max_steps=3, **options)
     begun = str(tmp_path / "ck" / "step-00000003")
@@ -114,8 +116,8 @@ def samples_of_epochs(folder: Path) -> list[float]:
 
 
 @pytest.mark.integration
-def test_one_two_and_again_two_pipelines_share_a_run_and_every_sample_is_seen_once(tmp_path: Path) -> None:
-    """44 samples: 16 by two pipelines with all-reduce, 8 by one alone, the rest by two that mix their weights."""
+def test_every_sample_is_seen_once_across_resumes_with_different_pipeline_counts(tmp_path: Path) -> None:
+    """Of 44 samples, two all-reduce pipelines read 16, a single pipeline 8, and two local SGD pipelines the rest."""
     kept = str(tmp_path / "ck")
     options: dict[str, Any] = {"checkpoint": kept, "keep": 99, "epochs": 2, "momentum": 0.0}
     alone: dict[str, Any] = {"pipeline": "dp", "microbatches": None, "lr_schedule": "constant", "learning_rate": 0.01}
@@ -133,8 +135,8 @@ def test_one_two_and_again_two_pipelines_share_a_run_and_every_sample_is_seen_on
 
 
 @pytest.mark.integration
-def test_what_is_left_of_an_epoch_ends_in_no_batch_that_is_too_small(tmp_path: Path) -> None:
-    """42 samples, batches of 8: whole epochs end in 2 or 5 samples a pipeline, but 34 cut among two in a single one."""
+def test_resumed_epoch_drops_a_last_batch_too_small_for_batchnorm(tmp_path: Path) -> None:
+    """42 samples in batches of 8 end in 2 or 5 per pipeline, but the remaining 34 on two pipelines end in just 1."""
     options: dict[str, Any] = {"pipeline": "dp", "microbatches": None, "epochs": 1, "checkpoint": str(tmp_path / "ck")}
     options |= {"task": {"train_size": 42, "batchnorm": True}}
     run_here(tmp_path / "one", max_steps=1, **options)
@@ -142,9 +144,7 @@ def test_what_is_left_of_an_epoch_ends_in_no_batch_that_is_too_small(tmp_path: P
     assert samples_of_epochs(tmp_path / "two") == [40]
 
 
-def test_a_run_that_was_over_before_leaves_its_summary_alone(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_resuming_a_finished_run_keeps_its_summary(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options: dict[str, Any] = {"checkpoint": str(tmp_path / "ck"), "max_steps": 3}
     run_here(tmp_path, **options)
     before = (tmp_path / "out" / "summary.txt").read_text(), losses(tmp_path)
@@ -155,13 +155,13 @@ def test_a_run_that_was_over_before_leaves_its_summary_alone(
     assert (tmp_path / "m.safetensors").exists(), "what is asked for besides is done"
 
 
-def test_the_table_of_what_may_change_names_options() -> None:
+def test_must_match_and_may_change_are_disjoint_sets_of_settings() -> None:
     fields = {field.name for field in dataclasses.fields(Settings)}
     changing = [name for names in MAY_CHANGE for name in names]
     assert {*MUST_MATCH, *changing} <= fields and not MUST_MATCH.keys() & set(changing)
 
 
-def test_an_option_given_with_its_default_is_as_if_it_were_not_given() -> None:
+def test_explicit_default_value_does_not_count_as_a_change() -> None:
     bert = default_settings("bert")
     values = {"same": json.loads(json.dumps(resume_invariants(bert))), "samples": 44}
     given = dataclasses.replace(bert, bert_config='{"hidden_size": 768, "hidden_act": "gelu"}', microbatches=1)
@@ -171,7 +171,7 @@ def test_an_option_given_with_its_default_is_as_if_it_were_not_given() -> None:
         check_same(values, other, samples=44, folder="ck")
 
 
-def test_every_option_may_change_but_those_of_the_table(tmp_path: Path) -> None:
+def test_resume_rejects_changes_only_to_must_match_options(tmp_path: Path) -> None:
     one = Settings()
     values = {"same": resume_invariants(one), "samples": 44}
     others: dict[str, Any] = {"epochs": 7, "pipeline": "gpipe", "microbatches": 8, "accumulate": 2, "amp": "bf16"}
@@ -182,8 +182,8 @@ def test_every_option_may_change_but_those_of_the_table(tmp_path: Path) -> None:
             check_same(values, dataclasses.replace(one, **{name: other}), samples=44, folder="ck")
 
 
-def test_a_checkpoint_of_the_first_form_is_understood() -> None:
-    """It counted batches of its own pipelines, and kept a loss scale whatever the precision."""
+def test_old_checkpoint_values_are_migrated() -> None:
+    """The old format counts batches per pipeline and stores a loss scale at any precision."""
     settings = dataclasses.replace(Settings(), batch_size=8, amp="fp16", pipeline="gpipe").to_values()
     old = {"settings": settings, "data": {"samples": 44, "pipelines": 2}, "batches": 4, "updates": 4}
     new = migrate_checkpoint_values({**old, "skipped": 1, "scaler": [512.0, 7]})

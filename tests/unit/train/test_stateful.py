@@ -1,4 +1,4 @@
-"""The one list of who has state: what is taken, what is left out, and that whoever takes it goes on as the giver."""
+"""`States`: copying training state between stages, and the report of what is loaded, skipped or reinitialised."""
 
 from __future__ import annotations
 
@@ -59,34 +59,34 @@ def finish(stage: Stage, microbatch: int) -> None:
 
 
 def train(stage: Stage, first: int, last: int) -> None:
-    """As pipedream does: the next micro-batch is forwarded before the update, so there are two versions of weights."""
+    """Train as PipeDream does: the next forward runs before the update, so two weight versions exist."""
     for microbatch in range(first, last):
         start(stage, microbatch + 1)
         finish(stage, microbatch)
 
 
 @pytest.mark.parametrize("name", ["sgd", "adamw", "lars", "lamb"])
-def test_whoever_takes_a_stages_state_goes_on_as_that_stage_with_two_versions_of_weights(name: str) -> None:
-    giver, taker = stage_of(name=name), stage_of(name=name, seed=1)
-    for stage, batches in (giver, 5), (taker, 2):
+def test_copied_state_trains_identically_with_two_weight_versions(name: str) -> None:
+    source, target = stage_of(name=name), stage_of(name=name, seed=1)
+    for stage, batches in (source, 5), (target, 2):
         start(stage, 0)
         train(stage, 0, batches)
-    finish(giver, 5)
-    taker_in_flight = 2  # holds the taker's old weights while it takes the giver's
-    states_of(taker).copy_from(copies(states_of(giver)), states_of(giver).values())
-    taker.backward(taker_in_flight, batch(0, 3))
-    taker.weights.forget_gradients()
-    for stage in giver, taker:
+    finish(source, 5)
+    target_in_flight = 2  # this micro-batch pins the target's old weights during the copy
+    states_of(target).copy_from(copies(states_of(source)), states_of(source).values())
+    target.backward(target_in_flight, batch(0, 3))
+    target.weights.forget_gradients()
+    for stage in source, target:
         start(stage, 6)
         train(stage, 6, 10)
         assert stage.weights.versions >= 2 and stage.updates == 10
-    one, two = copies(states_of(giver)), copies(states_of(taker))
+    one, two = copies(states_of(source)), copies(states_of(target))
     assert one.keys() == two.keys() and all(torch.equal(one[key], two[key]) for key in one if "running" not in key)
     assert {kind.dtype for key, kind in two.items() if key.endswith(".step")} <= {torch.float32}
 
 
 @pytest.mark.parametrize(("fused", "device"), [(True, "meta"), (False, "cpu")])
-def test_a_step_count_lies_where_torchs_own_load_state_dict_puts_it(fused: bool, device: str) -> None:
+def test_step_count_is_allocated_on_the_same_device_as_in_torch(fused: bool, device: str) -> None:
     parameter = torch.nn.Parameter(torch.zeros(3, device="meta", dtype=torch.float64))
     step = allocate_state("step", torch.Size([]), parameter, {"fused": fused})
     assert (step.dtype, step.device.type) == (torch.float32, device)
@@ -95,19 +95,19 @@ def test_a_step_count_lies_where_torchs_own_load_state_dict_puts_it(fused: bool,
 
 
 def test_the_versions_of_a_parameter_share_the_one_state_that_was_loaded() -> None:
-    giver, taker = stage_of(), stage_of()
-    start(giver, 0)
-    train(giver, 0, 3)
-    finish(giver, 3)
-    states_of(taker).copy_from(copies(states_of(giver)), states_of(giver).values())
-    start(taker, 4)
-    train(taker, 4, 6)
-    for leaves in (taker.weights.newest.leaves,):
-        for leaf, state in zip(leaves, taker.optimizer_states, strict=True):
-            assert taker.optimizer.state[leaf] is state and float(state["step"]) == 6
+    source, target = stage_of(), stage_of()
+    start(source, 0)
+    train(source, 0, 3)
+    finish(source, 3)
+    states_of(target).copy_from(copies(states_of(source)), states_of(source).values())
+    start(target, 4)
+    train(target, 4, 6)
+    for leaves in (target.weights.newest.leaves,):
+        for leaf, state in zip(leaves, target.optimizer_states, strict=True):
+            assert target.optimizer.state[leaf] is state and float(state["step"]) == 6
 
 
-def test_momentum_that_is_reset_is_young_again() -> None:
+def test_step_after_reset_momentum_equals_a_first_step() -> None:
     fresh, used = stage_of(), stage_of()
     start(used, 0)
     train(used, 0, 3)
@@ -124,7 +124,7 @@ def test_momentum_that_is_reset_is_young_again() -> None:
         assert torch.equal(mine, theirs), "the first step after a reset is a first step"
 
 
-def test_a_parameter_of_shape_nothing_has_a_momentum_and_a_step_count() -> None:
+def test_reset_zeroes_all_state_of_a_scalar_parameter() -> None:
     state = {"step": torch.tensor(5.0), "exp_avg": torch.tensor(2.0), "exp_avg_sq": torch.tensor(3.0)}
     reset([(torch.tensor(1.0), state)])
     assert [float(value) for value in state.values()] == [0.0, 0.0, 0.0]
@@ -136,7 +136,7 @@ def mixing(stage: Stage, rule: OuterRule) -> tuple[Synchroniser, list[Stateful]]
     return sync, [SynchroniserState(sync, vector)]
 
 
-def test_an_outer_optimiser_is_kept_by_parameter_and_read_by_any_number_of_stages() -> None:
+def test_outer_optimizer_state_is_stored_per_parameter_and_reshards() -> None:
     given: dict[str, Tensor] = {}
     for position in range(2):
         stage = stage_of((1, 3), position)
@@ -155,7 +155,7 @@ def test_an_outer_optimiser_is_kept_by_parameter_and_read_by_any_number_of_stage
         assert torch.equal(named(sync.state()["slowmo_momentum"])[name], value * 2)
 
 
-def test_the_momentum_of_one_outer_rule_means_nothing_to_another() -> None:
+def test_outer_momentum_is_reinitialised_for_a_different_outer_optimizer() -> None:
     stage = stage_of()
     sync, members = mixing(stage, SlowMo())
     sync.begin(StageVector(stage).read())
@@ -173,7 +173,7 @@ def test_the_momentum_of_one_outer_rule_means_nothing_to_another() -> None:
     assert not diloco.state()["diloco_momentum"].any() and diloco.state()["anchor"].any()
 
 
-def test_a_loss_scale_is_taken_by_float16_only_and_that_is_said() -> None:
+def test_loss_scale_is_loaded_only_under_fp16_and_the_report_says_so() -> None:
     stage, scaler = stage_of(name="sgd"), LossScaler(scale=4.0)
     values = {"loss scale": {"scale": 512.0, "good_steps": 7}, "updates": {"made": 3, "skipped": 1}}
     plain, half = states_of(stage), states_of(stage, LossScaleState(scaler))

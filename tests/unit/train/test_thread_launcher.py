@@ -1,4 +1,4 @@
-"""Workers that are threads: the error that is raised is the one that made the others."""
+"""The thread launcher raises the root cause of a failure rather than the errors that follow from it."""
 
 from __future__ import annotations
 
@@ -13,31 +13,37 @@ from pipeline.train.thread_launcher import root_cause, run_in_threads
 from tests.helpers.tiny_task import tiny_task
 
 
-def test_the_first_error_that_nobody_else_made_counts() -> None:
+def test_root_cause_is_the_first_error_not_caused_by_another_worker() -> None:
     mine, later = ValueError("mine"), KeyError("later")
-    made = [PeerLost("stage 1 went away"), GroupBroken(1), Fenced("silent"), TooFewReplicas("1"), CoordinatorLost("x")]
-    assert root_cause([*made, mine, later]) is mine
-    assert root_cause(made) is made[0]
+    secondary = [
+        PeerLost("stage 1 went away"),
+        GroupBroken(1),
+        Fenced("silent"),
+        TooFewReplicas("1"),
+        CoordinatorLost("x"),
+    ]
+    assert root_cause([*secondary, mine, later]) is mine
+    assert root_cause(secondary) is secondary[0]
 
 
-def test_a_thread_whose_error_comes_late_is_waited_for() -> None:
-    told = threading.Event()
+def test_launcher_waits_for_a_root_cause_that_arrives_late() -> None:
+    peer_failed = threading.Event()
 
     def goes_away() -> None:
-        assert told.wait(30)
+        assert peer_failed.wait(30)
         raise ValueError("the cause")
 
     def waits_for_it() -> None:
         try:
             raise PeerLost("stage 0 does not answer")
         finally:
-            told.set()
+            peer_failed.set()
 
     with pytest.raises(ValueError, match="the cause"):
         run_in_threads([goes_away, waits_for_it], cause_s=30)
 
 
-def test_a_thread_that_waits_for_ever_holds_nobody_up() -> None:
+def test_blocked_thread_does_not_delay_the_error() -> None:
     never = threading.Event()
     with pytest.raises(PeerLost, match="alone"):
         run_in_threads([lambda: never.wait() and None, lambda: _raise(PeerLost("alone"))], cause_s=0.01)
@@ -46,14 +52,14 @@ def test_a_thread_that_waits_for_ever_holds_nobody_up() -> None:
     never.set()
 
 
-def test_all_end_well() -> None:
+def test_all_threads_run_to_completion() -> None:
     done: list[int] = []
     run_in_threads([lambda: done.append(1), lambda: done.append(1)])
     assert done == [1, 1]
 
 
-def test_a_model_is_tried_once_for_all_workers_of_a_process() -> None:
-    """32 threads that all did it took turns for ten seconds."""
+def test_min_batch_size_is_probed_once_per_process() -> None:
+    """If each of 32 threads probed the model, startup would take about ten seconds."""
     tried: list[int] = []
     task = tiny_task(batchnorm=True)
     model = task.model

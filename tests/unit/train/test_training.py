@@ -1,4 +1,4 @@
-"""The training loop: same seed, same curve; a resumed run is the uninterrupted one; what is printed and written."""
+"""Single-process training: determinism, bit-exact resume, printed lines, output files and the step schedule."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_the_same_seed_gives_the_same_curve_twice(tmp_path: Path, schedule: str)
         *(pytest.param(*case, marks=thorough) for case in (("sgd", 7), ("adamw", 3), ("adamw", 6))),
     ],
 )
-def test_a_resumed_run_is_the_uninterrupted_one_bit_for_bit(tmp_path: Path, optimizer: str, stop: int) -> None:
+def test_resumed_run_matches_the_uninterrupted_run_bit_for_bit(tmp_path: Path, optimizer: str, stop: int) -> None:
     task: dict[str, Any] = {"batchnorm": True, "dropout": 0.2}
     options: dict[str, Any] = {"checkpoint_every": 1, "keep": 99, "optimizer": optimizer, "task": task}
     run_here(tmp_path / "whole", checkpoint=str(tmp_path / "one"), **options)
@@ -62,7 +62,7 @@ def test_a_resumed_run_is_the_uninterrupted_one_bit_for_bit(tmp_path: Path, opti
     assert all(torch.equal(one[name], two[name]) for name in one)
 
 
-def test_a_run_goes_on_with_more_stages_on_its_worker_bit_for_bit(tmp_path: Path) -> None:
+def test_resume_with_more_stages_per_worker_is_bit_exact(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"batchnorm": True, "dropout": 0.2}, "optimizer": "adamw"}
     run_here(tmp_path / "whole", checkpoint=str(tmp_path / "one"), **options)
     options |= {"checkpoint": str(tmp_path / "two")}
@@ -74,7 +74,7 @@ def test_a_run_goes_on_with_more_stages_on_its_worker_bit_for_bit(tmp_path: Path
     assert one.keys() == two.keys() and all(torch.equal(one[name], two[name]) for name in one)
 
 
-def test_a_resumed_run_prints_the_line_of_the_whole_epoch(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_resumed_run_reports_metrics_of_the_whole_epoch(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options: dict[str, Any] = {"checkpoint": str(tmp_path / "kept"), "checkpoint_every": 1}
     run_here(tmp_path / "whole")
     whole = re.findall(r"1 TRAIN loss \S+ acc \S+", capsys.readouterr().out)
@@ -86,7 +86,7 @@ def test_a_resumed_run_prints_the_line_of_the_whole_epoch(tmp_path: Path, capsys
     assert re.findall(r"1 TRAIN loss \S+ acc \S+", text) == whole
 
 
-def test_a_resume_with_another_number_of_threads_says_that_it_rounds_otherwise(
+def test_resume_with_a_different_thread_count_warns_about_rounding(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     options: dict[str, Any] = {"checkpoint": str(tmp_path / "kept"), "checkpoint_every": 1}
@@ -104,7 +104,7 @@ def test_a_resume_with_another_number_of_threads_says_that_it_rounds_otherwise(
     assert "thread(s)" not in capsys.readouterr().out
 
 
-def test_the_reference_lines_are_printed_to_the_letter(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_log_lines_match_the_sdpipe_and_mxnet_formats(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run_here(tmp_path)
     lines = capsys.readouterr().out.splitlines()
     assert "Training 2 epoch, each epoch runs 6 iteration" in lines
@@ -131,7 +131,7 @@ def test_metrics_are_json_lines_with_one_event_each(tmp_path: Path) -> None:
     ).keys()
 
 
-def test_the_last_checkpoints_are_kept_and_the_pictures_drawn(tmp_path: Path) -> None:
+def test_last_checkpoints_are_kept_and_plots_are_written(tmp_path: Path) -> None:
     run_here(tmp_path, checkpoint=str(tmp_path / "kept"), checkpoint_every=1, keep=2, plots=True)
     assert sorted(path.name for path in (tmp_path / "kept").glob("step-*")) == ["step-00000011", "step-00000012"]
     for name in ("timeline.png", "loss.png", "summary.txt", "trace.json"):
@@ -155,7 +155,7 @@ def test_the_exported_model_is_the_trained_one(tmp_path: Path) -> None:
     assert not Path(f"{target}.parts").exists()
 
 
-def test_validation_is_what_the_exported_model_gives_in_evaluation_mode(tmp_path: Path) -> None:
+def test_validation_loss_matches_the_exported_model_in_eval_mode(tmp_path: Path) -> None:
     target = tmp_path / "model.safetensors"
     run_here(tmp_path, export=str(target), task={"batchnorm": True, "dropout": 0.3})
     model = mlp(inputs=12, width=16, depth=8, num_classes=5, activation="tanh", batchnorm=True, dropout=0.3)
@@ -165,8 +165,8 @@ def test_validation_is_what_the_exported_model_gives_in_evaluation_mode(tmp_path
     with torch.no_grad():
         loss = torch.nn.functional.cross_entropy(chain(points.inputs.rows), points.targets.rows)
     rows = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
-    said = [row["loss"] for row in rows if row["event"] == "validation"][-1]
-    assert said == pytest.approx(float(loss), rel=1e-5)
+    reported = [row["loss"] for row in rows if row["event"] == "validation"][-1]
+    assert reported == pytest.approx(float(loss), rel=1e-5)
 
 
 def test_training_learns(tmp_path: Path) -> None:
@@ -175,7 +175,7 @@ def test_training_learns(tmp_path: Path) -> None:
     assert sum(curve[-6:]) / 6 < 0.7 * sum(curve[:6]) / 6
 
 
-def test_resuming_something_else_is_refused_in_one_line(tmp_path: Path) -> None:
+def test_resume_with_other_batch_size_or_data_or_a_missing_directory_is_rejected(tmp_path: Path) -> None:
     kept = str(tmp_path / "kept")
     run_here(tmp_path, checkpoint=kept, max_steps=2)
     with pytest.raises(UserError, match=r"written with --batch-size 8, this run has 4"):
@@ -191,7 +191,7 @@ def test_settings_of_a_short_run_are_valid(tmp_path: Path) -> None:
     assert tiny_settings(tmp_path).num_microbatches == 2
 
 
-def test_the_calendar_stops_for_validation_and_checkpoints_only() -> None:
+def test_step_schedule_has_sync_points_only_where_something_is_due() -> None:
     every = StepSchedule(batches_per_epoch=5, epochs=2, accumulate=2, checkpoint_every=2)
     assert every.updates_per_epoch == 3 and every.total_updates == 6 and every.total_batches == 10
     assert [every.batch_after(n) for n in range(7)] == [0, 2, 4, 5, 7, 9, 10]
@@ -206,7 +206,7 @@ def test_the_calendar_stops_for_validation_and_checkpoints_only() -> None:
     assert [agreeing.next_sync_point(n) for n in (0, 5, 15)] == [5, 10, 20]
 
 
-calendars = st.builds(
+step_schedules = st.builds(
     StepSchedule,
     batches_per_epoch=st.integers(1, 12),
     epochs=st.integers(1, 5),
@@ -217,8 +217,8 @@ calendars = st.builds(
 )
 
 
-@given(calendars, st.integers(0, 60))
-def test_the_next_stop_is_the_first_update_after_which_something_is_due(
+@given(step_schedules, st.integers(0, 60))
+def test_next_sync_point_is_the_first_update_with_a_validation_or_checkpoint(
     step_schedule: StepSchedule, updates: int
 ) -> None:
     begin = min(updates, step_schedule.total_updates)

@@ -207,7 +207,7 @@ def test_a_joining_replica_gets_the_optimiser_and_the_scheduler(tmp_path, monkey
         torch.testing.assert_close(mine.states(), theirs.states(), rtol=0, atol=0)
 
 
-def test_weight_versions_give_an_object_the_updates_of_the_built_in_optimiser(tmp_path, monkeypatch):
+def test_optimizer_object_matches_the_built_in_optimizer_under_weight_stashing(tmp_path, monkeypatch):
     options, model = {"pipeline": "pipedream", "batch_size": 2, "epochs": 2}, Net()
     optimizer = optim.SGD([{"params": [each]} for each in model.parameters()], lr=0.1, momentum=0.9)
     own = fit_in_threads(tmp_path, monkeypatch, model, optimizer, None, **options)
@@ -220,7 +220,7 @@ def test_weight_versions_give_an_object_the_updates_of_the_built_in_optimiser(tm
 @pytest.mark.parametrize(
     "options", [{"sync": "dist_sync"}, {"preduce": True}, pytest.param({"local_sgd": True}, marks=thorough)], ids=str
 )
-def test_synchronisers_leave_one_step_per_update_and_end_with_the_schedule(tmp_path, monkeypatch, options):
+def test_optimizer_and_scheduler_step_once_per_update_under_each_synchroniser(tmp_path, monkeypatch, options):
     model, steps = Net(), []
     optimizer, scheduler = one_cycle(model)
     optimizer.register_step_pre_hook(lambda own, *_: steps.append(own))
@@ -261,7 +261,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("message", REFUSED)
-def test_what_cannot_work_is_refused_in_one_line(tmp_path, message):
+def test_unsupported_optimizer_setup_gives_a_one_line_error(tmp_path, message):
     (recipe, options), model = REFUSED[message], Net()
     with pytest.raises(UserError, match=message) as error:
         fit(tmp_path, model, *recipe(model), **options)

@@ -88,11 +88,11 @@ def test_every_mode_uses_or_checks_every_source_of_weights(tmp_path, monkeypatch
     given = provide(tmp_path, source, reference.state_dict(), monkeypatch)
     capsys.readouterr()
     found = run(tmp_path, mode, **given)
-    said = capsys.readouterr().out
-    assert f"from {given.get('resume') or given['init']}" in said
+    output = capsys.readouterr().out
+    assert f"from {given.get('resume') or given['init']}" in output
     if mode in ("train", "evaluate"):
         assert found[-1]["loss"] == pytest.approx(F.cross_entropy(reference(X), Y).item(), abs=1e-6)
-        assert found[-1]["epoch"] == (1 if mode == "train" else 0) and "-1 EVAL" not in said
+        assert found[-1]["epoch"] == (1 if mode == "train" else 0) and "-1 EVAL" not in output
     else:
         assert not found and (tmp_path / "profile.json").exists() == (mode == "measure")
 
@@ -101,12 +101,12 @@ def test_every_mode_uses_or_checks_every_source_of_weights(tmp_path, monkeypatch
 @pytest.mark.parametrize("mode", MODES)
 def test_every_mode_refuses_weights_that_it_could_not_load(tmp_path, mode, fault):
     torch.save(plain(perceptron(9, 3)).state_dict(), tmp_path / "other")
-    given, complaint = {
+    given, message = {
         "no file": ({"init": str(tmp_path / "absent")}, "^--init .*absent: cannot be read"),
         "other model": ({"init": str(tmp_path / "other")}, "^--init .*other does not fit"),
         "no checkpoint": ({"resume": str(tmp_path / "absent")}, "^--resume .*absent: there is no such folder"),
     }[fault]
-    with pytest.raises(UserError, match=complaint):
+    with pytest.raises(UserError, match=message):
         run(tmp_path, mode, **given)
     assert not validations(tmp_path) and not (tmp_path / "profile.json").exists()
 
@@ -117,7 +117,7 @@ def test_a_dry_run_for_other_hosts_does_not_need_their_files(tmp_path, monkeypat
     assert "absent: not checked" in capsys.readouterr().out
 
 
-def test_without_a_source_evaluate_says_that_it_takes_the_weights_that_training_starts_from(tmp_path, capsys):
+def test_evaluate_without_a_source_uses_the_initial_weights_and_says_so(tmp_path, capsys):
     (evaluated,) = run(tmp_path / "evaluate", "evaluate")
     assert "evaluating the weights that the model is built with" in capsys.readouterr().out
     assert evaluated["loss"] == run(tmp_path / "train", "train")[0]["loss"]

@@ -1,4 +1,4 @@
-"""--learning-rate 0 runs and leaves the weights as they were, whatever divides by the rate."""
+"""--learning-rate 0 leaves the weights unchanged, even with algorithms that divide by the learning rate."""
 
 from __future__ import annotations
 
