@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from pipeline.core.actions import Action, Op
-from pipeline.errors import Overdue
+from pipeline.errors import PeerOverdue
 from pipeline.hetero.parse import parse_profile
 from pipeline.hetero.straggler import make_straggler
 from pipeline.hetero.throttled_transport import throttled
@@ -133,7 +133,7 @@ def _errors_behind_a_hanging_kernel():
     }
     errors = {}
     for name, wait in waits.items():
-        with pytest.raises(Overdue) as error:
+        with pytest.raises(PeerOverdue) as error:
             wait()
         errors[name] = str(error.value)
     return errors

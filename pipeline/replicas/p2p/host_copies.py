@@ -42,7 +42,7 @@ class HostCopier:
         """Return the tensors in host memory, with one wait for all; a tensor given twice is copied once.
 
         Raises:
-            Overdue: the GPU did not finish before the deadline.
+            PeerOverdue: the GPU did not finish before the deadline.
         """
         on_gpu = {id(tensor): tensor for tensor in tensors if not tensor.is_cpu}
         if not on_gpu:

@@ -212,7 +212,7 @@ class Mailbox:
 
         Raises:
             GroupBroken: a missing part's sender is lost, or a member aborted the round.
-            Overdue: the deadline passed.
+            PeerOverdue: the deadline passed.
             RuntimeError: a reader thread failed.
         """
         started = self._now()

@@ -829,7 +829,7 @@ def test_acknowledged_replies_are_evicted_from_the_cache() -> None:
     assert list(worker.sent_replies) == asked[-1:]
     job.received.clear()
     late = {"type": "gather", "n": asked[0], "g": 0, "key": "0", "value": "x", "scope": "all", "fold": "rows to first"}
-    job.state_machine.handle(job.name(0), wire(late), 0.0)  # a delayed duplicate request
+    job.deliver(job.state_machine.handle(job.name(0), wire(late), 0.0))  # a delayed duplicate request
     assert not job.received
 
 

@@ -224,7 +224,8 @@ def test_invalid_frame_closes_only_its_connection(header: Header) -> None:
         assert sock.recv(1) == b""
         sock.close()
         share_addresses(made, {0: 1})  # the sender is suspected, and rejoins with a new generation
-        assert averages(made, random_models((0, 1), 3), 5)
+        xs = random_models((0, 1), 3)
+        torch.testing.assert_close(averages(made, xs, 5), dict.fromkeys(xs, (xs[0] + xs[1]) / 2))
 
 
 @pytest.mark.parametrize(
