@@ -116,7 +116,7 @@ def test_t5_learns_and_its_export_generates(tmp_path, text):
     assert re.search(r"restore: the .* -> The (cat|dog) (saw|chased) a small bird", output)
 
 
-def assert_tells_colours(folder):
+def assert_classifies_colours(folder):
     model = hf.AutoModelForImageClassification.from_pretrained(folder / "tuned-images")
     processor = hf.AutoImageProcessor.from_pretrained(folder / "tuned-images")
     for name in ("red", "green", "blue"):
@@ -139,7 +139,7 @@ def test_an_image_classifier_learns_the_classes_of_a_folder(tmp_path, images, fa
     hf.ViTImageProcessor(size={"height": 16, "width": 16}).save_pretrained(tmp_path / "tiny")
     flags = ("--pretrained", "tiny", "--batch-size", 12, "--microbatches", 2, "--learning-rate", 0.01, "--epochs", 10)
     assert "accuracy 1.0000" in run(tmp_path, "finetune_images", "--images", images, *flags)
-    assert_tells_colours(tmp_path)
+    assert_classifies_colours(tmp_path)
 
 
 @thorough

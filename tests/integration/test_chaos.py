@@ -1,7 +1,8 @@
-"""Seeded chaos under every synchroniser: workers killed and frozen at random, and all must come right in the end.
+"""Seeded chaos tests: under each synchroniser, workers are killed and frozen at random and the job must succeed.
 
-HETURUN_CHAOS_S is how long each job trains on an idle machine (4; give 60 for a thorough run); HETURUN_CHAOS_SEED draws
-other faults (0). One synchroniser is tried with two stages, the others, which are long tests, with one.
+HETURUN_CHAOS_S is the training time of each job on an idle machine (default 4; use 60 for a thorough run), and
+HETURUN_CHAOS_SEED seeds the faults (default 0). Partial reduce runs with two stages. The other synchronisers run with
+one stage and are marked `thorough`.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ pytestmark = pytest.mark.forkable
 LENGTH_S = float(os.environ.get("HETURUN_CHAOS_S", "4"))
 SEED = int(os.environ.get("HETURUN_CHAOS_SEED", "0"))
 EPOCHS = 3
-CALM_S = 1.0  # a pipeline all of whose stages made an update since then is well
+CALM_S = 1.0  # a pipeline is healthy if each of its stages made an update within this time
 PATIENCE_S = 120.0
-SLOWER = 12  # times as long may a job take on a busy machine, as long as it gets on
+SLOWER = 12  # tolerated slowdown on a busy machine, provided that the job makes progress
 
 SYNCHRONISERS: dict[str, dict[str, Any]] = {
     "preduce": {"preduce": True},
@@ -41,20 +42,20 @@ SYNCHRONISERS: dict[str, dict[str, Any]] = {
     "dist_async": {"sync": "dist_async"},
     "dist_sync": {"sync": "dist_sync"},
 }
-UNFORKED = pytest.param("preduce", marks=pytest.mark.forkable(enabled=False))  # restarts take as long as for a user
+UNFORKED = pytest.param("preduce", marks=pytest.mark.forkable(enabled=False))  # restarts take their real time
 
 
 class Chaos:
-    """Injects faults for so long, now and then, if at least two pipelines are well: one of them goes on."""
+    """Injects random faults for `length_s` seconds, only while two or more pipelines are healthy."""
 
     def __init__(self, job: FaultyJob, seed: int, *, length_s: float = LENGTH_S) -> None:
         self.job, self.random, self._length_s = job, Random(seed), length_s
-        self.harmed: dict[int, float] = {}  # pipeline -> when its last fault was over
+        self.harmed: dict[int, float] = {}  # pipeline -> end time of its last fault
         self.killed: list[int] = []
         self.frozen: list[int] = []
 
     def run(self) -> None:
-        """Until the job ends, the last of it in peace: those who wait for everybody hardly get on before."""
+        """Run until the job ends. The last part is fault-free: synchronous methods barely progress under faults."""
         calm_at = time.monotonic() + self._length_s
         while self.goes_on(self.random.uniform(0.5, 1.5)):
             assert self.job.entries("update", after=time.time() - PATIENCE_S), f"it hangs:\n{self.job.tail()}"
@@ -62,11 +63,11 @@ class Chaos:
                 self.strike()
 
     def strike(self) -> None:
-        """One fault, if that can be borne."""
-        well = [pipeline for pipeline in range(self.job.pipelines) if self.is_well(pipeline)]
+        """Inject one fault, provided that another healthy pipeline remains."""
+        healthy = [pipeline for pipeline in range(self.job.pipelines) if self.is_well(pipeline)]
         victim, stage = self.random.randrange(self.job.pipelines), self.random.randrange(self.job.stages)
-        if len(well) >= 2 and victim in well:
-            with suppress(ProcessLookupError):  # it has done its work
+        if len(healthy) >= 2 and victim in healthy:
+            with suppress(ProcessLookupError):  # the worker has finished
                 self.harm(victim, stage)
 
     def harm(self, victim: int, stage: int) -> None:
@@ -80,11 +81,12 @@ class Chaos:
         self.harmed[victim] = self.job.thaw(victim, stage=stage)
 
     def is_well(self, pipeline: int) -> bool:
-        since = max(time.time() - CALM_S, self.harmed.get(pipeline, 0.0) + CALM_S)  # the fenced still finish a batch
+        # fenced workers still finish a batch
+        since = max(time.time() - CALM_S, self.harmed.get(pipeline, 0.0) + CALM_S)
         return all(self.job.entries("update", pipeline=pipeline, stage=s, after=since) for s in range(self.job.stages))
 
     def goes_on(self, seconds: float) -> bool:
-        """Lets the job run; whether it still does."""
+        """Let the job run for `seconds`; return whether it is still running."""
         deadline = time.monotonic() + seconds
         while self.job.process.poll() is None and time.monotonic() < deadline:
             time.sleep(0.02)
@@ -93,7 +95,7 @@ class Chaos:
 
 @pytest.mark.timeout(SLOWER * LENGTH_S + 3 * PATIENCE_S)
 @pytest.mark.parametrize("name", [UNFORKED, *(pytest.param(name, marks=thorough) for name in [*SYNCHRONISERS][1:])])
-def test_chaos(tmp_path: Path, name: str) -> None:
+def test_job_survives_random_kills_and_freezes(tmp_path: Path, name: str) -> None:
     stages = 2 if name == "preduce" else 1
     options = {"stages": stages, "pipelines": 3, "restarts": 99, "epochs": EPOCHS, "epoch_s": LENGTH_S / EPOCHS}
     metrics = tmp_path / "metrics.jsonl"
@@ -101,16 +103,16 @@ def test_chaos(tmp_path: Path, name: str) -> None:
         chaos = Chaos(job, SEED)
         job.wait_for_updates(3, within_s=PATIENCE_S)
         chaos.run()
-        said = f"killed {chaos.killed}, frozen {chaos.frozen}\n{job.text()}"
-        print(said)
-        assert job.finish(within_s=1.0) == 0, said
-        assert not job.processes(), said
+        output = f"killed {chaos.killed}, frozen {chaos.frozen}\n{job.text()}"
+        print(output)
+        assert job.finish(within_s=1.0) == 0, output
+        assert not job.processes(), output
         for segment in range(EPOCHS):
             check_final_average(job, segment)
         check_state_transfers(job)
         for pipeline in set(chaos.killed):
-            assert f"pipeline {pipeline} (rank " in job.text().rpartition("the job succeeded")[2], said
+            assert f"pipeline {pipeline} (rank " in job.text().rpartition("the job succeeded")[2], output
         losses = [
             line["loss"] for line in map(json.loads, metrics.read_text().splitlines()) if line["event"] == "train"
         ]
-        assert losses[-1] < losses[0], said
+        assert losses[-1] < losses[0], output

@@ -1,4 +1,4 @@
-"""heturun compare and report with real jobs: what they leave, how they go on, and how they end."""
+"""`heturun compare` and `heturun report` with real jobs: output files, resuming and termination."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.helpers.heturun_jobs import HETURUN, ROOT, clean_environment, end, he
 
 pytestmark = pytest.mark.forkable
 
-# What trains here: writes metrics as a trainer does, at the speed that it is told; --hetero makes it half of that.
+# A fake trainer that writes metrics at the throughput given by --speed; --hetero halves it.
 TRAINER = """
 import json, sys, time
 given = dict(zip(sys.argv, sys.argv[1:]))
@@ -32,21 +32,21 @@ with open(given["--metrics"], "w") as file:
         window = {"event": "window", "update": update, "samples_per_s": speed, "step_s": 8 / speed, "loss": 9 / update}
         file.write(json.dumps(window) + "\\n")
 """
-WHERE = ("-w", "1", "--launcher", "local", "--steps", "30", "--warmup", "10", "--out", "results")
+COMMON_OPTIONS = ("-w", "1", "--launcher", "local", "--steps", "30", "--warmup", "10", "--out", "results")
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """A directory with that trainer."""
+    """Return a directory that contains the fake trainer."""
     (tmp_path / "train.py").write_text(TRAINER)
     return tmp_path
 
 
 def compare(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
-    return heturun("compare", *WHERE, *words, "--", sys.executable, "train.py", cwd=folder)
+    return heturun("compare", *COMMON_OPTIONS, *words, "--", sys.executable, "train.py", cwd=folder)
 
 
-def test_every_run_is_a_row_and_the_same_command_goes_on_with_what_is_missing(folder: Path) -> None:
+def test_each_run_gets_a_row_and_a_rerun_does_only_the_missing_trials(folder: Path) -> None:
     runs = ("--run", "slow: --speed 10", "--run", "quick: --speed 40")
     done = compare(folder, *runs, "--run", "wrong: --broken 1", "--hetero", "0", "--hetero", "slow:factor=2")
     assert done.returncode == 1, done.stderr
@@ -77,7 +77,7 @@ def test_every_run_is_a_row_and_the_same_command_goes_on_with_what_is_missing(fo
         (["--run", "allreduce", "-i", "nowhere"], "-i nowhere: no such file"),
     ],
 )
-def test_a_mistake_is_one_line_and_starts_nothing(folder: Path, words: list[str], said: str) -> None:
+def test_usage_error_is_one_line_and_starts_nothing(folder: Path, words: list[str], said: str) -> None:
     done = compare(folder, *words)
     assert (done.returncode, done.stdout) == (2, "") and len(done.stderr.splitlines()) == 1
     assert said in done.stderr and not (folder / "results").exists()
@@ -92,29 +92,29 @@ def test_a_dry_run_prints_the_commands(folder: Path) -> None:
 
 @pytest.mark.forkable(enabled=False)  # looks for leftover processes by their command lines
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_whatever_ends_it_ends_the_job_and_what_was_done_is_kept(folder: Path, number: int) -> None:
+def test_signal_ends_the_running_job_and_keeps_finished_results(folder: Path, number: int) -> None:
     marker = f"job-{secrets.token_hex(8)}"
-    words = ["compare", *WHERE, "--run", "a: --speed 10", "--run", "b: --for-ever 1"]
+    words = ["compare", *COMMON_OPTIONS, "--run", "a: --speed 10", "--run", "b: --for-ever 1"]
     process = subprocess.Popen(
         [*HETURUN, *words, "--", sys.executable, "train.py", marker],
         cwd=folder, env=clean_environment(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
     )  # fmt: skip
     try:
         log = folder / "results" / "trials" / "002" / "log.txt"
-        until(lambda: log.exists() and "ready" in log.read_text())
+        wait_until(lambda: log.exists() and "ready" in log.read_text())
         os.kill(process.pid, number)
         said, _ = process.communicate(timeout=30)
         assert process.returncode == (130 if number == signal.SIGINT else -number), said
         assert ("repeat the command to resume" in said) == (number == signal.SIGINT)
         assert (folder / "results" / "index.html").exists() == (number == signal.SIGINT), "of what there is"
-        until(lambda: not processes_with(marker))
+        wait_until(lambda: not processes_with(marker))
     finally:
         end(process, marker)
     kept = json.loads((folder / "results" / "results.json").read_text())
     assert [each["label"] for each in kept["results"]] == ["a"]
 
 
-def until(true: object, *, within_s: float = 30.0) -> None:
+def wait_until(true: object, *, within_s: float = 30.0) -> None:
     assert callable(true)
     deadline = time.monotonic() + within_s
     while not true():
@@ -144,14 +144,14 @@ def test_report_shows_comparisons_and_plain_logs_on_one_page(folder: Path) -> No
         (["train.py", "train.py"], "train.py"),
     ],
 )
-def test_report_says_what_it_cannot_show(folder: Path, words: list[str], said: str) -> None:
+def test_report_rejects_bad_inputs_in_one_line(folder: Path, words: list[str], said: str) -> None:
     done = heturun("report", *words, cwd=folder)
     assert (done.returncode, done.stdout) == (2, "") and said in done.stderr
     assert len(done.stderr.splitlines()) == 1
 
 
-def test_the_figures_of_real_training_are_all_there(tmp_path: Path) -> None:
-    """Two emulated replicas under partial reduce, from the command to the table."""
+def test_real_training_yields_all_metrics(tmp_path: Path) -> None:
+    """Runs two emulated replicas under partial reduce, end to end."""
     done = heturun(
         "compare", "-w", "2", "--launcher", "threads", "--run", "preduce", "--steps", "15", "--warmup", "5",
         "--out", str(tmp_path), "--", sys.executable, "train_resnet.py", "--placement", "1x2", "--pipeline", "dp",

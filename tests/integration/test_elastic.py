@@ -1,4 +1,4 @@
-"""Elastic jobs of several processes: what each synchroniser promises, end to end."""
+"""End-to-end tests of the elastic synchronisers in multi-process jobs."""
 
 from __future__ import annotations
 
@@ -64,8 +64,8 @@ def test_a_job_without_pipelining_mixes_whole_models(tmp_path: Path) -> None:
     assert len(ranks) == 3 and sum(rank["samples"] for rank in ranks) == 240
 
 
-def test_threads_make_the_updates_and_say_the_epochs_that_processes_do(tmp_path: Path) -> None:
-    """5 batches an epoch, 3 for an update: the last one of each epoch has 2."""
+def test_threads_and_processes_log_the_same_updates_and_epochs(tmp_path: Path) -> None:
+    """With 5 batches per epoch and 3 per update, the last update of each epoch has 2 batches."""
     options: dict[str, Any] = {
         "pipeline": "dp",
         "microbatches": None,
@@ -104,7 +104,7 @@ def test_all_workers_as_threads_of_one_process(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("launcher", ["threads", pytest.param("local", marks=thorough)])
-def test_a_mistake_that_rank_zero_finds_ends_every_rank_with_that_one_line(tmp_path: Path, launcher: str) -> None:
+def test_usage_error_on_rank_zero_ends_all_ranks_with_one_line(tmp_path: Path, launcher: str) -> None:
     (tmp_path / "bad.json").write_text("{}")
     options: dict[str, Any] = {"preduce": True, "profile": str(tmp_path / "bad.json"), "partition": None, "status": 2}
     lines = heturun(tmp_path, "local_2x2", launcher=launcher, **options).splitlines()

@@ -1,4 +1,4 @@
-"""heturun with jobs that survive the loss of a pipeline: the decisions, then processes with a stand-in coordinator."""
+"""The launcher's handling of elastic jobs: the supervisor's policy, then real processes with a fake coordinator."""
 
 from __future__ import annotations
 
@@ -46,15 +46,15 @@ needs_mpi = pytest.mark.skipif(find_mpirun() is None, reason="no Open MPI here (
 both_launchers = pytest.mark.parametrize("launcher", ["local", pytest.param("mpi", marks=needs_mpi)])
 
 
-# --- decisions: two pipelines of two stages, ranks 0 1 and 2 3, and the coordinator as rank 4
+# --- supervisor policy: two pipelines of two stages, ranks 0 1 and 2 3, and the coordinator as rank 4
 
 
 def coordinator(workers: int) -> Helper:
     return Helper(name="coordinator", role=ROLES["coordinator"], rank=workers, host="here", workers=workers)
 
 
-class Told:
-    """A fleet, and the orders it has given."""
+class Harness:
+    """Drives a `SupervisorState` and records the actions that it returns."""
 
     def __init__(
         self, *, pipelines: int = 2, elastic: int | None = 1, default_min_replicas: int | None = None, **rules: int
@@ -73,7 +73,7 @@ class Told:
             self.at(0.0, Elastic(0, elastic))
 
     def at(self, now: float, *events: JobEvent) -> list[SupervisorAction]:
-        """The orders that follow from events, or from time alone."""
+        """Apply `events`, if any, at time `now`, and return the resulting actions."""
         for event in events:
             self.job_state = self.job_state.after(event, now)
         self.job_state, orders = self.job_state.orders(now)
@@ -84,139 +84,145 @@ class Told:
         return self.job_state.verdict(now)
 
 
-def ends(rank: int, status: int = 0, incarnation: int = 0, *, killed: bool = False) -> tuple[JobEvent, JobEvent]:
+def exit_events(rank: int, status: int = 0, incarnation: int = 0, *, killed: bool = False) -> tuple[JobEvent, JobEvent]:
     return Exited(rank, status, killed, incarnation), Closed(rank, incarnation)
 
 
-def test_before_a_job_is_elastic_every_failure_ends_it() -> None:
-    told = Told(elastic=None)
-    assert told.at(1.0, *ends(2, 137)) == []
+def test_any_failure_ends_a_job_that_is_not_elastic_yet() -> None:
+    told = Harness(elastic=None)
+    assert told.at(1.0, *exit_events(2, 137)) == []
     assert told.verdict(1.0) == RootCause(2, 137, None)
     told.at(1.1, Elastic(0, 1))
     assert told.verdict(1.1) == RootCause(2, 137, None)
 
 
-def test_a_pipeline_that_is_killed_before_all_have_begun_is_left_out() -> None:
-    told = Told(elastic=None, default_min_replicas=1)
+def test_pipeline_killed_during_startup_is_dropped() -> None:
+    told = Harness(elastic=None, default_min_replicas=1)
     verdict = RootCause(2, 137, None)
-    assert told.at(1.0, *ends(2, 137)) == [NotifyHelpers(1, 0, "a process ended"), AbandonPipeline(1, 0, verdict, 1)]
-    assert told.at(1.1, Failed(3, "rank 2 went away", secondary=True), *ends(3, 1)) == [CleanUpPipeline(1, 0)]
+    assert told.at(1.0, *exit_events(2, 137)) == [
+        NotifyHelpers(1, 0, "a process ended"),
+        AbandonPipeline(1, 0, verdict, 1),
+    ]
+    assert told.at(1.1, Failed(3, "rank 2 went away", secondary=True), *exit_events(3, 1)) == [CleanUpPipeline(1, 0)]
     assert told.verdict(9.0) is None
-    told.at(9.0, Elastic(0, 1), *ends(0), *ends(1))
+    told.at(9.0, Elastic(0, 1), *exit_events(0), *exit_events(1))
     assert told.job_state.elastic == 1
     assert told.job_state.over
-    cut_off = Told(elastic=None, default_min_replicas=1)
+    cut_off = Harness(elastic=None, default_min_replicas=1)
     assert cut_off.at(1.0, HostUnresponsive((2, 3), True))[0] == NotifyHelpers(1, 0, HOST_UNREACHABLE)
     assert cut_off.verdict(9.0) is None
 
 
-def test_before_all_have_begun_a_failure_of_a_processs_own_ends_the_job_which_would_meet_all() -> None:
-    own = Told(elastic=None, default_min_replicas=1)
-    assert own.at(1.0, *ends(2, 1), *ends(3, 143, killed=True)) == []
+def test_worker_error_during_startup_ends_the_job() -> None:
+    own = Harness(elastic=None, default_min_replicas=1)
+    assert own.at(1.0, *exit_events(2, 1), *exit_events(3, 143, killed=True)) == []
     assert own.verdict(1.0) == RootCause(2, 1, None)
-    after_a_loss = Told(elastic=None, default_min_replicas=1, pipelines=3)
-    after_a_loss.at(1.0, *ends(2, 137))
-    after_a_loss.at(2.0, Failed(4, "ImportError", secondary=False), *ends(4, 1))
+    after_a_loss = Harness(elastic=None, default_min_replicas=1, pipelines=3)
+    after_a_loss.at(1.0, *exit_events(2, 137))
+    after_a_loss.at(2.0, Failed(4, "ImportError", secondary=False), *exit_events(4, 1))
     assert after_a_loss.verdict(2.0) == RootCause(4, 1, "ImportError")
 
 
-def test_too_few_pipelines_are_an_error_before_they_have_begun_too() -> None:
-    told = Told(elastic=None, default_min_replicas=2)
-    told.at(1.0, *ends(2, 137))
+def test_min_replicas_is_enforced_during_startup() -> None:
+    told = Harness(elastic=None, default_min_replicas=2)
+    told.at(1.0, *exit_events(2, 137))
     assert told.verdict(1.0) == TooFewPipelines(1, 2, RootCause(2, 137, None))
-    allowed = Told(elastic=None, default_min_replicas=2, min_replicas=1, max_restarts=1)
-    allowed.at(1.0, *ends(2, 137))
-    assert allowed.at(1.1, *ends(3, 143, killed=True)) == [CleanUpPipeline(1, 0), RestartPipeline(1, 1)]
-    allowed.at(2.0, Started(2, 1), Started(3, 1), *ends(3, 1, 1))
+    allowed = Harness(elastic=None, default_min_replicas=2, min_replicas=1, max_restarts=1)
+    allowed.at(1.0, *exit_events(2, 137))
+    assert allowed.at(1.1, *exit_events(3, 143, killed=True)) == [CleanUpPipeline(1, 0), RestartPipeline(1, 1)]
+    allowed.at(2.0, Started(2, 1), Started(3, 1), *exit_events(3, 1, 1))
     assert allowed.verdict(2.0) is None
 
 
-def test_a_job_whose_processes_never_said_that_it_is_elastic_does_not_end_well_after_a_loss() -> None:
-    told = Told(elastic=None, default_min_replicas=1)
-    told.at(1.0, *ends(2, 137), *ends(3, 143, killed=True))
-    told.at(2.0, *ends(0), *ends(1))
+def test_loss_fails_a_job_that_never_reported_itself_elastic() -> None:
+    told = Harness(elastic=None, default_min_replicas=1)
+    told.at(1.0, *exit_events(2, 137), *exit_events(3, 143, killed=True))
+    told.at(2.0, *exit_events(0), *exit_events(1))
     assert not told.job_state.over
     assert told.verdict(2.0) == RootCause(2, 137, None)
 
 
-def test_a_killed_rank_costs_its_pipeline_and_the_others_end_well() -> None:
-    told = Told()
+def test_killed_rank_drops_its_pipeline_and_the_others_finish() -> None:
+    told = Harness()
     verdict = RootCause(2, 137, None)
-    assert told.at(1.0, *ends(2, 137)) == [NotifyHelpers(1, 0, "a process ended"), AbandonPipeline(1, 0, verdict, 1)]
-    assert told.at(1.1, *ends(3, 143, killed=True)) == [CleanUpPipeline(1, 0)]
+    assert told.at(1.0, *exit_events(2, 137)) == [
+        NotifyHelpers(1, 0, "a process ended"),
+        AbandonPipeline(1, 0, verdict, 1),
+    ]
+    assert told.at(1.1, *exit_events(3, 143, killed=True)) == [CleanUpPipeline(1, 0)]
     assert told.verdict(9.0) is None
     assert not told.job_state.over
-    assert told.at(9.0, *ends(0), *ends(1)) == []
+    assert told.at(9.0, *exit_events(0), *exit_events(1)) == []
     assert told.job_state.over
     assert [(loss.pipeline, loss.verdict) for loss in told.job_state.losses] == [(1, verdict)]
 
 
-def test_the_coordinator_is_told_at_once_and_the_reason_is_awaited() -> None:
-    told = Told()
+def test_coordinator_is_notified_before_the_root_cause_is_known() -> None:
+    told = Harness()
     assert told.at(1.0, Failed(2, "rank 3 went away", secondary=True)) == [NotifyHelpers(1, 0, "rank 3 went away")]
     assert told.job_state.next_deadline(1.0) == 1.0 + SETTLE_S
-    assert told.at(1.2, *ends(3, 139)) == [AbandonPipeline(1, 0, RootCause(3, 139, None), 1)]
+    assert told.at(1.2, *exit_events(3, 139)) == [AbandonPipeline(1, 0, RootCause(3, 139, None), 1)]
 
 
-def test_status_2_is_the_users_mistake_and_ends_the_job() -> None:
-    told = Told()
+def test_exit_status_2_is_a_usage_error_and_ends_the_job() -> None:
+    told = Harness()
     told.at(1.0, Failed(2, "--lr: expected a number", secondary=False))
     assert told.verdict(1.0) is None
-    told.at(1.1, *ends(2, 2))
+    told.at(1.1, *exit_events(2, 2))
     assert told.verdict(1.1) == RootCause(2, 2, "--lr: expected a number")
 
 
-def test_fewer_pipelines_than_the_least_number_are_an_error() -> None:
-    assert Told(elastic=2).job_state.wanted == 2
-    told = Told(elastic=2, min_replicas=1)
-    told.at(1.0, *ends(0, 1))
+def test_fewer_pipelines_than_min_replicas_fail_the_job() -> None:
+    assert Harness(elastic=2).job_state.wanted == 2
+    told = Harness(elastic=2, min_replicas=1)
+    told.at(1.0, *exit_events(0, 1))
     assert told.verdict(1.0) is None
-    told = Told(pipelines=3, elastic=1, min_replicas=3, max_restarts=5)
-    told.at(1.0, *ends(0, 1), *ends(1, 1))
+    told = Harness(pipelines=3, elastic=1, min_replicas=3, max_restarts=5)
+    told.at(1.0, *exit_events(0, 1), *exit_events(1, 1))
     assert told.verdict(1.0) == TooFewPipelines(2, 3, RootCause(0, 1, None))
     assert not any(isinstance(order, RestartPipeline) for order in told.orders)
 
 
 def test_when_all_pipelines_are_lost_the_first_loss_is_remembered() -> None:
-    told = Told(max_restarts=1)
-    told.at(1.0, *ends(2, 137), *ends(3, 143, killed=True), *ends(0, 9))
+    told = Harness(max_restarts=1)
+    told.at(1.0, *exit_events(2, 137), *exit_events(3, 143, killed=True), *exit_events(0, 9))
     assert told.verdict(1.0) == TooFewPipelines(0, 1, RootCause(0, 9, None))
 
 
-def test_of_all_that_were_lost_the_one_that_had_an_error_of_its_own_is_named() -> None:
-    told = Told()
+def test_root_cause_is_the_primary_failure_when_all_pipelines_are_lost() -> None:
+    told = Harness()
     waited = Failed(0, "Traceback\n  wait()\nPeerTimeout: waited 8 s for pipeline 1\n", secondary=True, status=1)
     assert told.at(1.0, waited)[0] == NotifyHelpers(0, 0, "PeerTimeout: waited 8 s for pipeline 1")
-    told.at(1.0 + SETTLE_S, *ends(0, 1), *ends(1, 143, killed=True))
+    told.at(1.0 + SETTLE_S, *exit_events(0, 1), *exit_events(1, 143, killed=True))
     assert told.verdict(3.0) is None
-    told.at(4.0, Failed(2, "OSError: the disk is gone", secondary=False, status=1), *ends(2, 1))
+    told.at(4.0, Failed(2, "OSError: the disk is gone", secondary=False, status=1), *exit_events(2, 1))
     assert told.verdict(4.0) == TooFewPipelines(0, 1, RootCause(2, 1, "OSError: the disk is gone"))
 
 
-def test_a_pipeline_starts_again_when_it_is_gone_and_as_often_as_allowed() -> None:
-    told = Told(max_restarts=2)
+def test_pipeline_restarts_once_all_its_ranks_exit_up_to_max_restarts() -> None:
+    told = Harness(max_restarts=2)
     for incarnation in range(2):
-        assert RestartPipeline(1, incarnation + 1) not in told.at(1.0, *ends(2, 137, incarnation))
-        assert told.at(1.1, *ends(3, 143, incarnation, killed=True))[-1] == RestartPipeline(1, incarnation + 1)
+        assert RestartPipeline(1, incarnation + 1) not in told.at(1.0, *exit_events(2, 137, incarnation))
+        assert told.at(1.1, *exit_events(3, 143, incarnation, killed=True))[-1] == RestartPipeline(1, incarnation + 1)
         assert told.job_state.left == 2
-    told.at(2.0, Started(2, 2), Started(3, 2), *ends(2, 137, 2), *ends(3, 137, 2))
+    told.at(2.0, Started(2, 2), Started(3, 2), *exit_events(2, 137, 2), *exit_events(3, 137, 2))
     assert told.job_state.left == 1
-    told.at(3.0, *ends(0), *ends(1))
+    told.at(3.0, *exit_events(0), *exit_events(1))
     assert told.job_state.over
     assert told.verdict(3.0) is None
 
 
-def test_words_of_an_earlier_incarnation_change_nothing() -> None:
-    told = Told(max_restarts=1)
-    told.at(1.0, *ends(2, 137), *ends(3, 143, killed=True))
-    assert told.at(1.5, Lost((2, 3), "the agent went away", 0), Failed(2, "late", True, 0), *ends(3, 1, 0)) == []
-    assert told.at(99.0, *ends(2, 0, 1), *ends(3, 0, 1), *ends(0), *ends(1)) == []
+def test_events_of_an_earlier_incarnation_are_ignored() -> None:
+    told = Harness(max_restarts=1)
+    told.at(1.0, *exit_events(2, 137), *exit_events(3, 143, killed=True))
+    assert told.at(1.5, Lost((2, 3), "the agent went away", 0), Failed(2, "late", True, 0), *exit_events(3, 1, 0)) == []
+    assert told.at(99.0, *exit_events(2, 0, 1), *exit_events(3, 0, 1), *exit_events(0), *exit_events(1)) == []
     assert told.job_state.over
 
 
-def test_a_restart_that_takes_too_long_is_given_up() -> None:
-    told = Told(max_restarts=1)
-    told.at(1.0, *ends(2, 137), *ends(3, 143, killed=True))
+def test_restart_is_abandoned_after_its_timeout() -> None:
+    told = Harness(max_restarts=1)
+    told.at(1.0, *exit_events(2, 137), *exit_events(3, 143, killed=True))
     told.at(1.5, Started(2, 1))
     assert told.job_state.next_deadline(1.5) == 61.0
     assert told.at(60.9) == []
@@ -225,15 +231,15 @@ def test_a_restart_that_takes_too_long_is_given_up() -> None:
     assert orders == [AbandonPipeline(1, 1, RootCause(3, None, "it did not start in time"), 1)]
 
 
-def test_nobody_to_copy_from_is_no_time_to_start_again() -> None:
-    told = Told(max_restarts=1)
-    told.at(1.0, *ends(0), *ends(1), *ends(2, 137), *ends(3, 143, killed=True))
+def test_pipeline_is_not_restarted_without_a_replica_to_copy_from() -> None:
+    told = Harness(max_restarts=1)
+    told.at(1.0, *exit_events(0), *exit_events(1), *exit_events(2, 137), *exit_events(3, 143, killed=True))
     assert told.job_state.over
     assert told.orders[-1] == CleanUpPipeline(1, 0)
 
 
-def test_a_host_that_is_cut_off_takes_all_its_pipelines_along() -> None:
-    told = Told(pipelines=3)
+def test_unreachable_host_loses_all_its_pipelines() -> None:
+    told = Harness(pipelines=3)
     told.at(1.0, Lost((3, 4, 5), "cut off"))
     told.at(1.0 + SETTLE_S)
     assert [order[:2] for order in told.orders] == [(1, 0), (2, 0), (2, 0), (2, 0), (1, 0)]
@@ -241,68 +247,70 @@ def test_a_host_that_is_cut_off_takes_all_its_pipelines_along() -> None:
     assert told.verdict(9.0) is None
 
 
-def with_last_replacement() -> Told:
+def with_last_replacement() -> Harness:
     """A job whose coordinator and its first two replacements have failed."""
-    told = Told()
+    told = Harness()
     told.at(0.0, Published(4, "coordinator", "x:1"))
     for incarnation in range(3):
-        orders = told.at(0.0, Started(4, incarnation), *ends(4, 137, incarnation))
+        orders = told.at(0.0, Started(4, incarnation), *exit_events(4, 137, incarnation))
         assert orders == [RestartHelper(4, incarnation + 1, RootCause(4, 137, None))]
     return told
 
 
-def test_a_coordinator_is_replaced_as_often_as_its_replacements_take_over() -> None:
+def test_coordinator_restarts_are_unlimited_while_replacements_serve() -> None:
     told = with_last_replacement()
     for incarnation in range(3, 9):
         told.at(1.0, Started(4, incarnation), Published(4, "coordinator", "x:2"), Published(4, COORDINATOR_SERVING, ""))
-        assert told.at(1.0, *ends(4, 137, incarnation)) == [RestartHelper(4, incarnation + 1, RootCause(4, 137, None))]
+        assert told.at(1.0, *exit_events(4, 137, incarnation)) == [
+            RestartHelper(4, incarnation + 1, RootCause(4, 137, None))
+        ]
     assert told.verdict(1000.0) is None
 
 
 def test_a_coordinator_that_cannot_be_replaced_lets_the_workers_write_their_checkpoint() -> None:
     told = with_last_replacement()
-    assert told.at(1.0, Started(4, 3), *ends(4, 139, 3)) == []
-    assert told.at(2.0, *ends(0, 1)) == []
+    assert told.at(1.0, Started(4, 3), *exit_events(4, 139, 3)) == []
+    assert told.at(2.0, *exit_events(0, 1)) == []
     assert told.verdict(60.0) is None
     assert told.job_state.next_deadline(60.0) == 1.0 + LAST_CHECKPOINT_S
     assert told.verdict(61.0) == RootCause(4, 139, None)
-    told.at(3.0, *ends(1), *ends(2), *ends(3))
+    told.at(3.0, *exit_events(1), *exit_events(2), *exit_events(3))
     assert not told.job_state.over
     assert told.verdict(3.0) == RootCause(4, 139, None)
 
 
-def test_a_coordinator_that_never_worked_ends_the_job_at_once() -> None:
-    told = Told(elastic=None)
-    told.at(1.0, Started(4), *ends(4, 1))
+def test_coordinator_failure_at_startup_ends_the_job_immediately() -> None:
+    told = Harness(elastic=None)
+    told.at(1.0, Started(4), *exit_events(4, 1))
     assert told.verdict(1.0) == RootCause(4, 1, None)
 
 
-def test_a_coordinator_that_failed_a_moment_later_is_the_reason_all_the_same() -> None:
+def test_coordinator_failure_reported_after_the_workers_is_still_the_root_cause() -> None:
     told = with_last_replacement()
     told.at(0.0, Published(4, "coordinator", "x:1"), Started(4, 3))
     for rank in range(4):
-        told.at(1.0, Failed(rank, "the coordinator has ended", secondary=True), *ends(rank, 1))
+        told.at(1.0, Failed(rank, "the coordinator has ended", secondary=True), *exit_events(rank, 1))
     assert told.verdict(1.0) is None
     assert not told.job_state.over
     assert told.job_state.next_deadline(1.0) == 1.0 + SETTLE_S
     assert told.verdict(1.0 + SETTLE_S) == TooFewPipelines(0, 1, RootCause(0, 1, "the coordinator has ended"))
-    told.at(1.1, *ends(4, 143, 3))
+    told.at(1.1, *exit_events(4, 143, 3))
     assert told.verdict(1.1) == RootCause(4, 143, None)
 
 
-def test_a_silent_host_ends_a_job_that_is_not_elastic_yet() -> None:
-    told = Told(elastic=None)
+def test_unresponsive_host_ends_a_job_that_is_not_elastic_yet() -> None:
+    told = Harness(elastic=None)
     told.at(1.0, HostUnresponsive((2, 3), True))
     assert told.verdict(1.0 + SETTLE_S) == RootCause(2, None, HOST_UNREACHABLE)
 
 
-def test_a_silent_host_is_waited_for_until_another_pipeline_has_ended_well() -> None:
-    told = Told(max_restarts=1)
+def test_unresponsive_host_is_awaited_until_another_pipeline_finishes() -> None:
+    told = Harness(max_restarts=1)
     assert told.at(1.0, HostUnresponsive((2, 3), True)) == []
     assert told.at(90.0, HostUnresponsive((2, 3), False), HostUnresponsive((3,), True)) == []
-    assert told.at(95.0, *ends(0)) == []
+    assert told.at(95.0, *exit_events(0)) == []
     verdict = RootCause(2, None, HOST_UNREACHABLE)
-    assert told.at(95.1, *ends(1)) == [
+    assert told.at(95.1, *exit_events(1)) == [
         NotifyHelpers(1, 0, HOST_UNREACHABLE),
         AbandonPipeline(1, 0, verdict, 1),
         CleanUpPipeline(1, 0),
@@ -311,19 +319,22 @@ def test_a_silent_host_is_waited_for_until_another_pipeline_has_ended_well() -> 
     assert told.job_state.has_lost((2,), 0) and not told.job_state.has_lost((0, 1, 4), 0)
 
 
-def test_a_host_that_falls_silent_when_the_others_have_ended_is_not_waited_for() -> None:
-    told = Told()
-    assert told.at(1.0, *ends(0), *ends(1)) == []
-    assert told.at(1.1, HostUnresponsive((2,), True), *ends(2)) == []  # it was through
+def test_unresponsive_host_is_not_awaited_after_the_others_finish() -> None:
+    told = Harness()
+    assert told.at(1.0, *exit_events(0), *exit_events(1)) == []
+    assert told.at(1.1, HostUnresponsive((2,), True), *exit_events(2)) == []  # rank 2 had finished
     assert told.at(6.0, HostUnresponsive((3,), True))[1] == AbandonPipeline(
         1, 0, RootCause(3, None, HOST_UNREACHABLE), 1
     )
     assert told.job_state.over
 
 
-def test_a_host_that_answers_again_has_the_time_of_the_others() -> None:
-    told = Told()
-    assert told.at(1.0, HostUnresponsive((2, 3), True), HostUnresponsive((2, 3), False), *ends(0), *ends(1)) == []
+def test_recovered_host_gets_the_normal_exit_deadline() -> None:
+    told = Harness()
+    assert (
+        told.at(1.0, HostUnresponsive((2, 3), True), HostUnresponsive((2, 3), False), *exit_events(0), *exit_events(1))
+        == []
+    )
     assert told.job_state.next_deadline(1.0) == 1.0 + END_S
     assert told.at(1.0 + END_S)[0] == NotifyHelpers(1, 0, "it had not ended 20 s after the others")
 
@@ -342,11 +353,11 @@ def test_a_host_that_answers_again_has_the_time_of_the_others() -> None:
         ("t.py --sync=local-sgd", True),
         ("t.py --sync allreduce", False),
         ("t.py --sync none.py:Mine", True),
-        ("rsync --sync", False),  # somebody else's option
+        ("rsync --sync", False),  # another program's option
         ("rsync --sync far", False),
     ],
 )
-def test_the_command_says_whether_a_host_may_be_out_of_reach_for_long(command: str, elastic: bool) -> None:
+def test_elastic_flags_select_the_long_outage_timeout(command: str, elastic: bool) -> None:
     placement = Placement("x", ((cpu(0), cpu(1)),))
     plan = plan_job(this_machine(workers=2, servers=0), placement, command.split(), directory="/d", env={})
     assert plan.lost_s == (OUTAGE_S if elastic else LOST_S)
@@ -354,7 +365,7 @@ def test_the_command_says_whether_a_host_may_be_out_of_reach_for_long(command: s
     assert alone.lost_s == LOST_S
 
 
-def test_every_connection_outlasts_an_outage(tmp_path: Path) -> None:
+def test_outage_timeout_is_passed_to_ssh_mpirun_and_agents(tmp_path: Path) -> None:
     ssh.write_config(tmp_path / "config", [], identity=None, lost_s=OUTAGE_S)
     assert "ServerAliveInterval 10\n  ServerAliveCountMax 12\n" in (tmp_path / "config").read_text()
     ssh.write_config(tmp_path / "config", [], identity=None, lost_s=LOST_S)
@@ -370,7 +381,7 @@ def test_every_connection_outlasts_an_outage(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells")
-def test_a_connection_knows_for_how_long_the_other_host_has_been_silent() -> None:
+def test_channel_reports_how_long_its_peer_has_been_silent() -> None:
     one, other = connected_pair()
     assert one.silent_s < 60.0
     other.close()
@@ -387,20 +398,20 @@ def connected_pair() -> tuple[Channel, Channel]:
     return Channel(client, sends=one, receives=other, lost_s=OUTAGE_S), Channel(server, sends=other, receives=one)
 
 
-def plan_of(yaml: str, folder: Path, *extra: str) -> str:
-    """What --dry-run says."""
+def dry_run_output(yaml: str, folder: Path, *extra: str) -> str:
+    """Return the output of --dry-run for a cluster file."""
     (folder / "c.yml").write_text(yaml)
     done = heturun("-c", "c.yml", "--dry-run", *extra, "true", cwd=folder)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
-def test_the_coordinator_is_planned_on_the_first_server_else_here(tmp_path: Path) -> None:
+def test_coordinator_is_placed_on_the_first_server_or_on_localhost(tmp_path: Path) -> None:
     nodes = "{host: far.invalid, workers: 1, chief: true}, {host: w8, servers: 2}, {host: w9, servers: 1}"
-    shown = plan_of(f"nodes: [{nodes}]", tmp_path)
+    shown = dry_run_output(f"nodes: [{nodes}]", tmp_path)
     assert "1  w8           coordinator" in shown.replace("     w8", "  w8")
     assert "servers: 3 in the cluster; one of them, on the first such host, is started on w8 once" in shown
-    shown = plan_of("nodes: [{host: far.invalid, workers: 1, chief: true}]", tmp_path)
+    shown = dry_run_output("nodes: [{host: far.invalid, workers: 1, chief: true}]", tmp_path)
     last = shown.splitlines()[-1]
     assert last.split()[:3] == ["1", "localhost", "coordinator"]
     assert last.endswith("-m pipeline.coordination.server (if the job asks for it)")
@@ -411,7 +422,7 @@ def two_by_two(*command: str) -> ProcessPlan:
     return plan_job(this_machine(workers=4, servers=0), placement, command, directory="/d", env={})
 
 
-def test_processes_that_start_again_are_told_how_often() -> None:
+def test_restarted_processes_get_their_incarnation_number() -> None:
     plan = two_by_two("run")
     routes = Routes(frozenset({"localhost"}), {"localhost": "127.0.0.1"}, None, None)
     tell = start_message(plan, routes, {})
@@ -427,7 +438,9 @@ def test_processes_that_start_again_are_told_how_often() -> None:
 
 
 @pytest.mark.parametrize("arguments", [["--min-replicas", "5"], ["--min-replicas", "0"], ["--max-restarts", "-1"]])
-def test_numbers_that_make_no_sense_are_one_line(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_min_replicas_or_max_restarts_is_a_one_line_error(
+    arguments: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["-w", "4", *arguments, "true"]) == 2
     printed = capsys.readouterr().err
     assert printed.count("\n") == 1
@@ -441,8 +454,8 @@ from pipeline.placement import cpu, rcpu
 local_2x2 = [[cpu(0), cpu(1)], [cpu(2), cpu(3)]]
 rows = [[rcpu("w0", 0), rcpu("w1", 0)], [rcpu("w0", 1), rcpu("w1", 1)]]  # ranks 0 1 / 2 3, a host is a pipeline
 """
-# it passes on what it is told, so that the workers can wait for it
-COORDINATE = """
+# The fake coordinator publishes each notification, so that workers can wait for it.
+COORDINATOR_CODE = """
 from pipeline.cluster.launcher_client import LauncherClient
 def pushed(message):
     print('PUSHED', time.monotonic(), message, flush=True)
@@ -480,49 +493,49 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def said(lines: list[str], word: str) -> list[str]:
-    """What follows `word` in the lines that have it."""
+def text_after(lines: list[str], word: str) -> list[str]:
+    """Return the text after `word` from each line that contains it."""
     return [line.partition(f"{word} ")[2] for line in lines if f"{word} " in line]
 
 
 @both_launchers
-def test_a_killed_rank_costs_its_pipeline_and_the_job_ends_well(launcher: str, folder: Path) -> None:
+def test_job_succeeds_without_the_pipeline_of_a_killed_rank(launcher: str, folder: Path) -> None:
     code = f"{WORK}\nif rank == 2: die()\nwait('lost 1 0' if pipeline == 0 else 'never')"
     options = ["--launcher", launcher, "-w", "4"]
-    with job(*options, code=code, coordinator=COORDINATE, more=LAYOUT, cwd=folder) as running:
+    with job(*options, code=code, coordinator=COORDINATOR_CODE, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=20) == 0, running.lines
         assert running.left(within_s=3) == []
     assert f"heturun: pipeline 1 is lost: {KILLED}; 1 pipeline continues" in running.lines
     assert running.lines[-1] == f"heturun: the job succeeded, but lost pipeline 1 ({KILLED})"
     assert [line for line in running.lines if line.startswith("[localhost/coordinator] COORDINATOR 4 ")]
-    assert said(running.lines, "COORDINATOR")[0].endswith("127.0.0.1 4")
+    assert text_after(running.lines, "COORDINATOR")[0].endswith("127.0.0.1 4")
 
 
 @both_launchers
-def test_a_lost_pipeline_starts_again_and_the_coordinator_hears_at_once(launcher: str, folder: Path) -> None:
+def test_lost_pipeline_restarts_and_the_coordinator_is_notified_promptly(launcher: str, folder: Path) -> None:
     code = f"{WORK}\nif rank == 2 and again < 3: die()\nif rank == 3 and again == 3: control.publish('end', 'yes')"
     options = ["--launcher", launcher, "-w", "4", "--max-restarts", "3"]
-    with job(*options, code=f"{code}\nwait('end')", coordinator=COORDINATE, more=LAYOUT, cwd=folder) as running:
+    with job(*options, code=f"{code}\nwait('end')", coordinator=COORDINATOR_CODE, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=30) == 0, running.lines
         assert running.left(within_s=3) == []
     lines = running.lines
     assert [f"heturun: pipeline 1 starts again ({n} of 3 restarts)" in lines for n in (1, 2, 3, 4)] == [1, 1, 1, 0]
     assert lines[-1].count(f"pipeline 1 ({KILLED}), and started it again") == 3
-    died = [float(words) for words in said(lines, "DIES")]
-    heard = [float(words.split()[0]) for words in said(lines, "PUSHED")]
+    died = [float(words) for words in text_after(lines, "DIES")]
+    heard = [float(words.split()[0]) for words in text_after(lines, "PUSHED")]
     assert len(died) == len(heard) == 3
     assert min(after - before for before, after in zip(died, heard, strict=True)) < 0.5
 
 
 @both_launchers
-def test_the_last_replica_takes_the_job_along_and_the_checkpoint_is_named(launcher: str, folder: Path) -> None:
+def test_losing_the_last_replica_ends_the_job_and_names_the_checkpoint(launcher: str, folder: Path) -> None:
     code = (
         f"{WORK}\ncontrol.publish('last checkpoint', '/c/step-7')\n"
         "if rank == 2: die()\nif rank == 1:\n    wait('lost 1 0'); print('no memory', file=sys.stderr); sys.exit(5)\n"
         "wait('never')"
     )
     options = ["--launcher", launcher, "-w", "4"]
-    with job(*options, code=code, coordinator=COORDINATE, more=LAYOUT, cwd=folder) as running:
+    with job(*options, code=code, coordinator=COORDINATOR_CODE, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=20) == 128 + signal.SIGKILL, running.lines
         assert running.left(within_s=3) == []
     second = "rank 1 (localhost, stage 1, pipeline 0) exited with status 5 (no memory)"
@@ -530,46 +543,48 @@ def test_the_last_replica_takes_the_job_along_and_the_checkpoint_is_named(launch
     assert running.lines[-1] == "heturun: all replicas of stage 0 are gone; last checkpoint: /c/step-7"
 
 
-def test_fewer_than_the_least_number_of_replicas_is_an_error(folder: Path) -> None:
+def test_launcher_exits_with_1_below_min_replicas(folder: Path) -> None:
     code = f"{WORK}\nif rank == 2: die()\nwait('never')"
     options = ["--launcher", "local", "-w", "4", "--min-replicas", "2"]
-    with job(*options, code=code, coordinator=COORDINATE, more=LAYOUT, cwd=folder) as running:
+    with job(*options, code=code, coordinator=COORDINATOR_CODE, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=20) == 1, running.lines
         assert running.left(within_s=3) == []
     last = "heturun: 1 pipeline is left, --min-replicas asks for 2; last checkpoint: none was written"
     assert running.lines[-1] == last
 
 
-def test_a_users_mistake_ends_an_elastic_job(folder: Path) -> None:
+def test_usage_error_ends_an_elastic_job(folder: Path) -> None:
     code = f"{WORK}\nif rank == 2: print('--lr: x is no number', file=sys.stderr); sys.exit(2)\nwait('never')"
-    with job("-w", "4", code=code, coordinator=COORDINATE, more=LAYOUT, cwd=folder) as running:
+    with job("-w", "4", code=code, coordinator=COORDINATOR_CODE, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=20) == 2, running.lines
         assert running.left(within_s=3) == []
     assert running.lines[-1] == "--lr: x is no number"
 
 
 @both_launchers
-def test_a_lost_coordinator_ends_the_job_when_the_workers_are_through(launcher: str, folder: Path) -> None:
+def test_irreplaceable_coordinator_ends_the_job_after_the_workers_checkpoint(launcher: str, folder: Path) -> None:
     code = (
         f"{WORK}\nif rank == 0:\n    whom = int(control.lookup('whom', timeout_s=20)); os.kill(whom, signal.SIGKILL)\n"
         "    while os.path.exists(f'/proc/{whom}'): time.sleep(0.01)\n    control.publish('it is gone', 'yes')\n"
         "control.lookup('it is gone', timeout_s=20)\nassert control.lookup('coordinator after 0', timeout_s=20) == ''\n"
         "print('CHECKPOINT', rank, flush=True)\ncontrol.failed('the coordinator is gone', secondary=True); sys.exit(1)"
     )
-    coordinate = COORDINATE.replace("time.sleep(100)", "control.publish('whom', str(os.getpid())); time.sleep(100)")
+    coordinate = COORDINATOR_CODE.replace(
+        "time.sleep(100)", "control.publish('whom', str(os.getpid())); time.sleep(100)"
+    )
     coordinate = f"if os.environ['HETURUN_INCARNATION'] != '0': os.kill(os.getpid(), signal.SIGKILL)\n{coordinate}"
     options = ["--launcher", launcher, "-w", "4"]
     with job(*options, code=code, coordinator=coordinate, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=20) == 1, running.lines
         assert running.left(within_s=3) == []
-    assert sorted(said(running.lines, "CHECKPOINT")) == ["0", "1", "2", "3"]
+    assert sorted(text_after(running.lines, "CHECKPOINT")) == ["0", "1", "2", "3"]
     assert running.lines[-2:] == [
         "heturun: the coordinator (localhost) was ended by signal 9 (SIGKILL)",
         "heturun: 3 new coordinators in a row have failed; last checkpoint: none was written",
     ]
 
 
-def test_a_coordinator_that_cannot_start_is_the_error() -> None:
+def test_coordinator_startup_error_is_reported_last() -> None:
     with job("-w", "2", code=WORK, coordinator="raise ImportError('no zmq here')") as running:
         assert running.finish(within_s=20) == 1
         assert running.left(within_s=3) == []
@@ -577,7 +592,7 @@ def test_a_coordinator_that_cannot_start_is_the_error() -> None:
     assert "heturun: the coordinator (localhost) exited with status 1:" in running.lines
 
 
-def test_the_real_coordinator_listens_where_it_says_and_ends_with_the_job(folder: Path) -> None:
+def test_real_coordinator_listens_at_its_published_address_and_exits_with_the_job(folder: Path) -> None:
     code = (
         "import socket\nfrom pipeline.cluster.launcher_client import LauncherClient\n"
         "control = LauncherClient.from_environment()\n"
@@ -590,23 +605,23 @@ def test_the_real_coordinator_listens_where_it_says_and_ends_with_the_job(folder
         started = children_of(running.process.pid)
         (folder / "seen").touch()
         assert running.finish(within_s=20) == 0, running.lines
-    assert said(running.lines, "FOUND") == ["127.0.0.1", "127.0.0.1"]
+    assert text_after(running.lines, "FOUND") == ["127.0.0.1", "127.0.0.1"]
     assert len(started) == 5  # agents of the workers and of the coordinator, and those three
     assert gone(started)
 
 
-def test_a_job_that_asks_for_no_coordinator_has_none(tmp_path: Path) -> None:
-    with job("-w", "2", "--log-dir", str(tmp_path), code="pass", coordinator=COORDINATE) as running:
+def test_coordinator_is_not_started_unless_requested(tmp_path: Path) -> None:
+    with job("-w", "2", "--log-dir", str(tmp_path), code="pass", coordinator=COORDINATOR_CODE) as running:
         assert running.finish(within_s=20) == 0
     assert running.lines == []
     assert not list(tmp_path.glob("coord*"))
 
 
 @needs_mpi
-def test_a_killed_agent_costs_its_pipeline(folder: Path) -> None:
+def test_killed_agent_drops_its_pipeline(folder: Path) -> None:
     code = f"{WORK}\nif rank == 2: os.kill(os.getppid(), 9)\nwait('lost 1 0' if pipeline == 0 else 'never')"
     options = ["--launcher", "mpi", "-w", "4"]
-    with job(*options, code=code, coordinator=COORDINATE, more=LAYOUT, cwd=folder) as running:
+    with job(*options, code=code, coordinator=COORDINATOR_CODE, more=LAYOUT, cwd=folder) as running:
         assert running.finish(within_s=20) == 0, running.lines
         assert running.left(within_s=3) == []
     assert "rank 2 (localhost, stage 0, pipeline 1)" in running.lines[-1]
@@ -617,7 +632,7 @@ def test_a_killed_agent_costs_its_pipeline(folder: Path) -> None:
 def test_nothing_of_an_elastic_job_outlives_the_launcher(launcher: str, how: str, folder: Path) -> None:
     options = ["--launcher", launcher, "-w", "4", "--max-restarts", "1"]
     code = f"{WORK}\nif rank == 2 and again == 0: die()\nif again: print('AGAIN', flush=True)\nwait('never')"
-    with job(*options, code=code, coordinator=COORDINATE, more=LAYOUT, cwd=folder) as running:
+    with job(*options, code=code, coordinator=COORDINATOR_CODE, more=LAYOUT, cwd=folder) as running:
         running.wait_for_lines("AGAIN", 2)
         started = children_of(running.process.pid)
         temporary = Path(environment_of(running.process.pid)["TMPDIR"])
@@ -635,7 +650,7 @@ def environment_of(pid: int) -> dict[str, str]:
 
 
 def gone(pids: list[int]) -> bool:
-    """Whether these processes end within 5 s."""
+    """Return whether all these processes end within 5 s."""
     deadline = time.monotonic() + 5
     while any(alive(pid) for pid in pids) and time.monotonic() < deadline:
         time.sleep(0.05)
@@ -649,7 +664,7 @@ def alive(pid: int) -> bool:
         return False
 
 
-def test_threads_are_one_process_that_knows_the_layout(folder: Path) -> None:
+def test_threads_launcher_starts_one_process_with_the_whole_placement(folder: Path) -> None:
     names = ["RANK", "HETURUN_THREADS", "WORLD_SIZE", "HETURUN_PIPELINE"]
     code = f"import json; print('TOLD', json.dumps([os.environ[n] for n in {names}]), os.environ['HETURUN_PLACEMENT'])"
     done = heturun("--launcher", "threads", "-w", "4", *program(code), *LAYOUT, cwd=folder)
@@ -678,11 +693,11 @@ def hosts() -> Iterator[TwoHosts]:
 
 
 @pytest.mark.parametrize("launcher", ["ssh", pytest.param("mpi", marks=needs_mpi)])
-def test_a_host_that_is_cut_off_costs_its_pipelines_alone(hosts: TwoHosts, folder: Path, launcher: str) -> None:
+def test_job_succeeds_without_a_disconnected_host(hosts: TwoHosts, folder: Path, launcher: str) -> None:
     (folder / "two.yml").write_text("nodes: [{host: w1, workers: 2}, {host: w0, workers: 2, servers: 1, chief: true}]")
     head = "import os, signal, sys, time\nrank = int(os.environ['RANK'])\n"
     (folder / "work.py").write_text(f"{head}{WORK}\nwait('lost 1 0' if pipeline == 0 else 'never')")
-    command = [*with_coordinator(COORDINATE), "-c", "two.yml", "-i", str(hosts.key), "--launcher", launcher]
+    command = [*with_coordinator(COORDINATOR_CODE), "-c", "two.yml", "-i", str(hosts.key), "--launcher", launcher]
     process = hosts.run_in(
         "w0",
         [*command, sys.executable, "work.py", "--placement", "device_list.py:rows"],
@@ -706,7 +721,7 @@ def test_a_host_that_is_cut_off_costs_its_pipelines_alone(hosts: TwoHosts, folde
         first = ("rank 2 (w1, stage 0, pipeline 1)", "rank 3 (w1, stage 1, pipeline 1)")  # whichever is missed first
         assert any(f"heturun: pipeline 1 is lost: {rank}" in "\n".join(lines) for rank in first), lines
         assert "[w0/coordinator] COORDINATOR 4" in read
-        assert hosts.addresses["w0"] in said(lines, "COORDINATOR")[0]
+        assert hosts.addresses["w0"] in text_after(lines, "COORDINATOR")[0]
         assert hosts.processes_in("w0") == {}
     finally:
         process.kill()

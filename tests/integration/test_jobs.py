@@ -1,4 +1,4 @@
-"""Real jobs of several processes: replicas equal one big batch, transports agree, checkpoints change their cut."""
+"""Multi-process jobs: replicas equal one large batch, transports agree, and checkpoints can be repartitioned."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ def heturun(
     words: tuple[str, ...] = (),
     **values: Any,
 ) -> str:
-    """Runs the tiny task as a job under heturun, which ends with this status; returns what it printed.
+    """Run the tiny task under heturun, assert its exit `status`, and return its output.
 
-    `words` stand on the command line for the launcher to see.
+    `words` are extra command-line arguments, for options that the launcher itself must see.
     """
     stages, pipelines = (int(number) for number in layout.removeprefix("local_").split("x"))
     held = (values.get("stages_per_worker") or 2) if values.get("pipeline") == "interleaved" else 1
@@ -84,7 +84,7 @@ def test_two_pipelines_of_two_stages_equal_one_process_with_the_double_batch(tmp
     assert_close(final(tmp_path / "a"), final(tmp_path / "b"), 1e-6)
 
 
-def test_clipped_replicas_have_the_same_digits_cut_or_not_over_gloo_or_the_mesh(tmp_path: Path) -> None:
+def test_clipped_training_is_bitwise_equal_across_partitions_and_backends(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 48}, "clip_grad_norm": 0.05, "microbatches": 2}
     cuts = {"two": ("local_2x2", "local", "gpipe"), "one": ("local_1x2", "threads", "1f1b")}
     for name, (layout, launcher, schedule) in cuts.items():
@@ -142,7 +142,7 @@ def test_workers_that_hold_several_stages_train_the_model_of_one_process_bit_for
 
 
 @thorough
-def test_a_run_goes_on_with_another_schedule_and_as_many_stages_as_its_workers_hold(tmp_path: Path) -> None:
+def test_resume_can_change_the_schedule_and_stages_per_worker(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 48}, "epochs": 1, "microbatches": 4}
     heturun(tmp_path / "whole", "local_1x1", launcher="local", checkpoint=str(tmp_path / "whole_kept"), **options)
     options |= {"checkpoint": str(tmp_path / "kept"), "resume": ""}
@@ -154,7 +154,7 @@ def test_a_run_goes_on_with_another_schedule_and_as_many_stages_as_its_workers_h
 
 @pytest.mark.parametrize("launcher", ["threads", pytest.param("local", marks=thorough)])
 @pytest.mark.parametrize("sync", [{}, {"preduce": True}], ids=["all-reduce", "preduce"])
-def test_replicas_agree_whose_workers_hold_several_stages(tmp_path: Path, launcher: str, sync: dict[str, Any]) -> None:
+def test_loss_falls_with_interleaved_replicas(tmp_path: Path, launcher: str, sync: dict[str, Any]) -> None:
     options: dict[str, Any] = {"task": {"train_size": 96}, "epochs": 3, "learning_rate": 0.2, "microbatches": 4}
     heturun(tmp_path, "local_2x2", launcher=launcher, **options | INTERLEAVED | sync)
     curve = losses(tmp_path)

@@ -1,4 +1,4 @@
-"""Jobs that lose a server, of whose weights others have copies: on a virtual clock, and real ones."""
+"""Jobs that lose a replicated parameter server, in simulation and with real processes."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from tests.helpers.faulty_jobs import HEARTBEAT_S, check_final_average, tiny_job
 
 pytestmark = pytest.mark.forkable
 
-SERVERS, EACH = 3, 32  # numbers that count for a pipeline
-SILENCE_S = 0.5  # that virtual jobs bear
-PATIENCE_S = 90.0  # for a busy machine
+SERVERS, EACH = 3, 32  # EACH: the number of weights that count one pipeline's updates
+SILENCE_S = 0.5  # heartbeat timeout of simulated jobs
+TIMEOUT_S = 90.0  # generous, for a busy machine
 
 
-class Counts(FakeWeights):
-    """Weights of which some are the number of updates of a pipeline, so many for each; every server has its share."""
+class CountingWeights(FakeWeights):
+    """Weights that count updates: EACH elements per pipeline, sharded over all servers."""
 
     size = 3 * EACH
 
@@ -44,8 +44,8 @@ class Counts(FakeWeights):
         self.x[self._own] += 1
 
 
-class Rounded(FakeWeights):
-    """As many weights, whose sums depend in their last bits on the order in which updates come."""
+class OrderSensitiveWeights(FakeWeights):
+    """Weights with random updates, whose sums depend on the order of the updates through rounding."""
 
     size = 3 * EACH
 
@@ -58,7 +58,7 @@ class Rounded(FakeWeights):
         self.x = self.x + torch.randn(self.size, generator=self._random, dtype=torch.float64)
 
 
-def run(*faults: Fault, numbers: Any = Counts, seed: int = 0, **more: Any) -> JobRun:
+def run(*faults: Fault, numbers: Any = CountingWeights, seed: int = 0, **more: Any) -> JobRun:
     values = {"pipelines": 3, "samples": 60, "batch_size": 2, "epochs": 1, "delay_s": 0.002, **more}
     job = VirtualJob(
         sync=lambda: HetPipe(ParameterServerClient(slice_bytes=128), mean=False),
@@ -75,8 +75,8 @@ def run(*faults: Fault, numbers: Any = Counts, seed: int = 0, **more: Any) -> Jo
 
 
 @pytest.mark.parametrize(("kind", "late_s"), [("killed", 0.5 * SILENCE_S), ("frozen", 1.5 * SILENCE_S)])
-def test_no_push_is_lost_with_a_server_and_training_goes_on_soon(kind: Any, late_s: float) -> None:
-    """Whichever server it is, and whenever."""
+def test_server_failure_loses_no_push_and_delays_training_briefly(kind: Any, late_s: float) -> None:
+    """Varies the failing server and the time of the failure."""
     usual_s = run().engine.now
     for moment in range(24):
         victim = server(moment % SERVERS)
@@ -88,9 +88,9 @@ def test_no_push_is_lost_with_a_server_and_training_goes_on_soon(kind: Any, late
         assert done.coordinator.state_machine.lost_servers <= {moment % SERVERS}
 
 
-def test_replicas_are_equal_after_a_stop_though_a_server_is_lost_while_they_read() -> None:
-    """Its copy elsewhere has the same updates, added up in another order; the stop is in the last fifth of the job."""
-    job: dict[str, Any] = {"numbers": Rounded, "samples": 36, "delay_s": 0.01}
+def test_replicas_agree_at_a_sync_point_despite_a_server_failure_during_the_pull() -> None:
+    """The backup has summed the same updates in another order. The sync point is in the job's last fifth."""
+    job: dict[str, Any] = {"numbers": OrderSensitiveWeights, "samples": 36, "delay_s": 0.01}
     usual_s = run(**job).engine.now
     for moment in range(40):
         fault = Fault((0.8 + 0.2 * moment / 40) * usual_s, "killed", server(moment % SERVERS), 0, inf)
@@ -99,8 +99,8 @@ def test_replicas_are_equal_after_a_stop_though_a_server_is_lost_while_they_read
 
 
 @pytest.mark.parametrize("kind", ["killed", "frozen"])
-def test_a_server_that_is_there_again_counts_after_the_next_stop_and_another_may_be_lost(kind: Any) -> None:
-    """Every server of a ring of two copies is lost once, one after another, and no push with them."""
+def test_recovered_server_rejoins_at_the_next_sync_point_and_another_may_fail(kind: Any) -> None:
+    """With two copies of each shard, every server fails once, in turn, and no push is lost."""
     for seed in range(2):
         order = [(seed + number) % SERVERS for number in range(SERVERS)]
         faults = [Fault(0.03 * seed + 1.2 * at, kind, server(number), 0, 0.6) for at, number in enumerate(order, 1)]
@@ -114,7 +114,7 @@ def test_a_server_that_is_there_again_counts_after_the_next_stop_and_another_may
         ]
 
 
-def test_a_server_that_stands_still_for_a_moment_is_not_lost() -> None:
+def test_briefly_frozen_server_is_not_declared_lost() -> None:
     done = run(Fault(0.05, "frozen", server(0), 0, SILENCE_S / 2))
     assert not done.coordinator.state_machine.lost_servers
 
@@ -123,14 +123,14 @@ def test_a_server_that_stands_still_for_a_moment_is_not_lost() -> None:
 
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=thorough)])
-def test_a_job_goes_on_when_one_of_two_servers_is_killed_or_frozen(tmp_path: Path, fault: signal.Signals) -> None:
+def test_job_continues_when_one_of_two_servers_is_killed_or_frozen(tmp_path: Path, fault: signal.Signals) -> None:
     options = {"sync": "hetpipe", "server_replicas": 2, "more": ("-s", "2")}
     with tiny_job(tmp_path, pipelines=2, epochs=2, epoch_s=HEARTBEAT_S + 4.0, **options) as job:
-        job.wait_for_updates(20, within_s=PATIENCE_S)
+        job.wait_for_updates(20, within_s=TIMEOUT_S)
         victim, _ = job.running("pipeline.replicas.parameter_server.main")
         harmed = time.time()
         os.kill(victim, fault)
-        assert job.finish(within_s=PATIENCE_S) == 0, job.text()
+        assert job.finish(within_s=TIMEOUT_S) == 0, job.text()
         for pipeline in range(2):
             times = [entry.time for entry in job.entries("update", pipeline=pipeline)]
             assert longest_pause(times, harmed, harmed + HEARTBEAT_S + 2.0) < HEARTBEAT_S + 1.0, job.text()

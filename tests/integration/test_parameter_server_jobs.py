@@ -1,4 +1,4 @@
-"""Real jobs whose weights or gradients are on servers: they equal those that need none, and end well or say why."""
+"""Real jobs with parameter servers: equivalence to serverless training, staleness bounds and server failure."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ OPTIONS: dict[str, Any] = {
 
 @pytest.mark.parametrize("clip", [None, pytest.param(0.5, marks=thorough)])
 def test_synchronous_servers_are_an_all_reduce(tmp_path: Path, clip: float | None) -> None:
-    """With two replicas; the servers are as many as the launcher is told."""
+    """Uses two replicas, and three servers requested from the launcher."""
     more = {"launcher": "local", "batch_size": 4, "accumulate": 2, "clip_grad_norm": clip, **OPTIONS}
     served = heturun(
         tmp_path / "a", "2x2", checkpoint=str(tmp_path / "one"), servers=3, words=("--kvstore", "dist_sync"),
@@ -38,12 +38,13 @@ def test_synchronous_servers_are_an_all_reduce(tmp_path: Path, clip: float | Non
     )  # fmt: skip
     heturun(tmp_path / "b", "2x2", checkpoint=str(tmp_path / "two"), **more)
     assert "servers: 3 in the cluster run as parameter servers" in served
-    assert_close(final(tmp_path / "one"), final(tmp_path / "two"), 1e-7 if clip else 0)  # a norm is another sum
+    # the norm is summed in another order
+    assert_close(final(tmp_path / "one"), final(tmp_path / "two"), 1e-7 if clip else 0)
 
 
 @pytest.mark.parametrize("name", ["dist_async", pytest.param("hetpipe", marks=thorough)])
 def test_one_pipeline_with_servers_trains_as_without(tmp_path: Path, name: str) -> None:
-    """The launcher does not see that there is need of servers, so rank 0 starts one."""
+    """The launcher cannot see that servers are needed, so rank 0 starts one."""
     more = {"launcher": "local", **OPTIONS}
     heturun(tmp_path / "a", "2x1", checkpoint=str(tmp_path / "one"), sync=name, **more)
     heturun(tmp_path / "b", "2x1", checkpoint=str(tmp_path / "two"), **more)
@@ -52,8 +53,8 @@ def test_one_pipeline_with_servers_trains_as_without(tmp_path: Path, name: str) 
     assert_close(kept, {key: two[key] for key in kept}, 1e-6)
 
 
-def test_one_pipeline_is_pipedream_to_the_last_bit_until_it_pulls(tmp_path: Path) -> None:
-    """D = 0, and a wave that is as long as the epoch."""
+def test_single_hetpipe_pipeline_equals_pipedream_bitwise_until_it_pulls(tmp_path: Path) -> None:
+    """Uses D = 0 and a wave as long as the epoch."""
     more = {"launcher": "local", **OPTIONS, "disp_batches": 1}
     heturun(tmp_path / "a", "2x1", sync="hetpipe", staleness=0, wave=12, **more)
     heturun(tmp_path / "b", "2x1", **more)
@@ -73,18 +74,18 @@ def test_under_torchrun_rank_0_starts_a_server(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("overlap", [False, pytest.param(True, marks=thorough)])
-def test_weights_are_as_old_as_the_bound_allows_and_never_older(tmp_path: Path, overlap: bool) -> None:
-    """Those of a fast pipeline, beside one that is slowed down."""
+def test_staleness_reaches_but_never_exceeds_the_bound(tmp_path: Path, overlap: bool) -> None:
+    """A fast pipeline runs ahead of a slowed one."""
     more = {**OPTIONS, "pipeline": "hetpipe", "task": {"train_size": 320}, "hetero": "slow:pipeline=1,factor=5"}
-    said = heturun(
+    output = heturun(
         tmp_path, "2x2", launcher="local", servers=1, words=("--sync", "hetpipe"), staleness=1, check_staleness=True,
         overlap_sync=overlap, **more,
     )  # fmt: skip
-    assert "waves of 2, D = 1: s_local 1, s_global 4" in said
-    assert "weights lacked 4 micro-batches of another pipeline at the most; s_global is 4" in said
+    assert "waves of 2, D = 1: s_local 1, s_global 4" in output
+    assert "weights lacked 4 micro-batches of another pipeline at the most; s_global is 4" in output
 
 
-def test_without_its_server_a_job_ends_and_says_where_to_go_on(tmp_path: Path) -> None:
+def test_losing_the_only_server_ends_the_job_and_names_the_last_checkpoint(tmp_path: Path) -> None:
     saves = {"checkpoint": str(tmp_path / "ck"), "checkpoint_every": 5}
     with tiny_job(tmp_path, pipelines=2, sync="hetpipe", epochs=50, heartbeat_timeout=1.0, **saves) as job:
         job.wait_for_updates(20, within_s=60)

@@ -1,7 +1,7 @@
-"""Seeded chaos for jobs whose servers have copies: workers and servers killed and frozen, and each push counts once.
+"""Seeded chaos tests with replicated parameter servers: each push is applied once despite kills and freezes.
 
-HETURUN_CHAOS_S is how long each job trains on an idle machine (40, so two minutes for all three); HETURUN_CHAOS_SEED
-draws other faults. `make search` does the same to thousands of short jobs, on a virtual clock.
+HETURUN_CHAOS_S is the training time of each job on an idle machine (default 40, so two minutes for all three), and
+HETURUN_CHAOS_SEED seeds the faults. `make search` does the same to thousands of short simulated jobs.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from tests.integration.test_chaos import CALM_S, PATIENCE_S, SEED, SLOWER, Chaos
 pytestmark = pytest.mark.forkable
 
 LENGTH_S = float(os.environ.get("HETURUN_CHAOS_S", "40"))
-EPOCH_S = 3.0  # a lost server comes back at the end of one
+EPOCH_S = 3.0  # a lost server rejoins at the end of an epoch
 SERVERS = 3
-UNHEARD = 2  # changes that a pipeline may have made before its loss and not written down
+MAX_UNLOGGED_PUSHES = 2  # pushes that a pipeline may have made but not logged before it was lost
 SERVER = "pipeline.replicas.parameter_server.main"
-FATE = r"coordinator: server (\d+) (was declared lost|has copies of everything)"
+SERVER_STATUS_PATTERN = r"coordinator: server (\d+) (was declared lost|has copies of everything)"
 
 
 class ServerChaos(Chaos):
-    """Strikes servers as well, when the last that was struck has copies of everything again."""
+    """Also injects server faults, each once the previous victim has restored its copies."""
 
     struck = 0.0
-    servers = 0  # that were killed or frozen
+    servers = 0  # number of servers killed or frozen
 
     def strike(self) -> None:
         if self.random.random() < 0.5 and self.servers_are_well():
@@ -46,7 +46,7 @@ class ServerChaos(Chaos):
             super().strike()
 
     def servers_are_well(self) -> bool:
-        calm = time.time() > self.struck + HEARTBEAT_S + CALM_S  # by then it was declared lost, or was not
+        calm = time.time() > self.struck + HEARTBEAT_S + CALM_S  # long enough for a heartbeat timeout
         return calm and not lost_servers(self.job) and len(self.job.running(SERVER)) == SERVERS
 
     def strike_a_server(self) -> None:
@@ -65,12 +65,12 @@ class ServerChaos(Chaos):
 
 
 def lost_servers(job: FaultyJob) -> frozenset[int]:
-    last = dict(re.findall(FATE, job.text()))
+    last = dict(re.findall(SERVER_STATUS_PATTERN, job.text()))
     return frozenset(int(number) for number, what in last.items() if what == "was declared lost")
 
 
-def changes_known(job: FaultyJob) -> dict[tuple[int, int], int]:
-    """(pipeline, life) -> the changes that it knew servers to have made when it was last heard of."""
+def acknowledged_pushes(job: FaultyJob) -> dict[tuple[int, int], int]:
+    """Map (pipeline, generation) to the number of acknowledged pushes in its last event log entry."""
     known: defaultdict[tuple[int, int], int] = defaultdict(int)
     lives: dict[int, int] = {}
     for entry in job.entries():
@@ -82,7 +82,7 @@ def changes_known(job: FaultyJob) -> dict[tuple[int, int], int]:
 
 
 def ledgers(job: FaultyJob) -> dict[int, dict[int, dict[tuple[int, int], int]]]:
-    """server that counts -> first number of the slice -> (pipeline, life) -> changes that were made there."""
+    """Return live server -> slice offset -> (pipeline, generation) -> number of pushes applied."""
     found: dict[int, dict[int, dict[tuple[int, int], int]]] = {}
     for path in (job.folder / "diary").glob("server*.jsonl"):
         for entry in map(json.loads, path.read_text().splitlines()):
@@ -103,18 +103,18 @@ def test_chaos_among_servers_loses_no_push_and_repeats_none(tmp_path: Path, name
         chaos = ServerChaos(job, SEED, length_s=LENGTH_S)
         job.wait_for_updates(3, within_s=PATIENCE_S)
         chaos.run()
-        said = f"killed {chaos.killed}, frozen {chaos.frozen}, and {chaos.servers} servers\n{job.text()}"
-        print(said)
-        assert job.finish(within_s=1.0) == 0, said
-        assert not job.processes(), said
+        output = f"killed {chaos.killed}, frozen {chaos.frozen}, and {chaos.servers} servers\n{job.text()}"
+        print(output)
+        assert job.finish(within_s=1.0) == 0, output
+        assert not job.processes(), output
         check_state_transfers(job)
         members = check_final_average(job, epochs - 1)[0][0].values["members"]
-        known, found = changes_known(job), ledgers(job)
+        known, found = acknowledged_pushes(job), ledgers(job)
         last = {(pipeline, max(life for other, life in known if other == pipeline)) for pipeline in members}
-        assert set(found) == set(range(SERVERS)) - lost_servers(job), said
+        assert set(found) == set(range(SERVERS)) - lost_servers(job), output
         for made in (made for slices in found.values() for made in slices.values()):
             for whose, changes in known.items():
                 if whose in last:
-                    assert made[whose] == changes, (whose, known, made, said)
-                elif name != "dist_sync":  # where nobody needs a lost pipeline's gradients
-                    assert changes <= made.get(whose, 0) <= changes + UNHEARD, (whose, known, made, said)
+                    assert made[whose] == changes, (whose, known, made, output)
+                elif name != "dist_sync":  # dist_sync may discard a lost pipeline's gradients
+                    assert changes <= made.get(whose, 0) <= changes + MAX_UNLOGGED_PUSHES, (whose, known, made, output)

@@ -30,21 +30,21 @@ def report(begin: float, end: float, groups: dict[int, int] | None, samples: int
 
 
 @pytest.mark.integration
-def test_it_says_how_it_is_used() -> None:
+def test_benchmark_prints_its_usage() -> None:
     text = subprocess.run([sys.executable, str(BENCH), "--help"], capture_output=True, text=True, check=True).stdout
     assert "bench/hetero.py" in text and "--rounds" in text and "SUPPRESS" not in text
 
 
 @pytest.mark.parametrize(("factor", "ideal", "bound"), [(1, 0.5, 0.5), (2, 0.571, 1.0), (5, 0.625, 2.5)])
-def test_the_ideal_is_all_work_over_all_speed(bench: Any, factor: float, ideal: float, bound: float) -> None:
+def test_ideal_time_is_total_work_over_total_speed(bench: Any, factor: float, ideal: float, bound: float) -> None:
     factors = bench.slowdowns(factor)
     assert bench.ideal_s(factors, 100, 0.005) == pytest.approx(ideal, abs=0.001)
     assert bench.bound_s(factors, 100, 0.005) == pytest.approx(bound)
 
 
 @pytest.mark.parametrize(("way", "seconds"), [("dist_sync", 10), ("hetpipe, D=4", 9.25), ("hetpipe, D=inf", 40 / 7)])
-def test_the_slowest_of_four_may_be_some_waves_behind(bench: Any, way: str, seconds: float) -> None:
-    """Of 200 waves it does (200 - 3 * 5) / 4 at D = 4, each twice 0.05 s, twice as slow."""
+def test_time_bound_lets_the_slowest_replica_lag_by_the_staleness(bench: Any, way: str, seconds: float) -> None:
+    """At D = 4 the slowest of four does (200 - 3 * 5) / 4 of the 200 waves, each taking 2 * 0.05 s at half speed."""
     assert bench.bound_s([1, 1, 1, 2], 100, 0.05, bench.staleness_of(way)) == pytest.approx(seconds)
 
 
@@ -60,7 +60,7 @@ def test_all_reduce_forms_no_groups(bench: Any) -> None:
     assert outcome.groups == {} and outcome.waited is None
 
 
-def test_a_run_with_stops_in_between_is_refused(bench: Any) -> None:
+def test_run_with_intermediate_sync_points_is_rejected(bench: Any) -> None:
     twice = {**report(0.0, 1.0, {}), "stretches": [[0.0, 1.0], [2.0, 3.0]]}
     with pytest.raises(ValueError, match="expected one each"):
         bench.outcome_of([twice], 8)

@@ -1,4 +1,4 @@
-"""The bench of learning: what it measures without a job, how it goes on after an interruption, and its tables."""
+"""The convergence benchmark: its in-process studies, resuming after an interruption, and its tables."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from pipeline.cli import parse_resnet
 from pipeline.errors import UserError
 
 
-def test_compressed_gossip_agrees_entirely_where_rounding_alone_stalls() -> None:
+def test_choco_reaches_consensus_where_deep_squeeze_stalls() -> None:
     def last(options: str) -> float:
         return agree(parse_resnet(options.split()), replicas=5, numbers=100)[-1]
 
-    told = "--compressor qsgd:6 --consensus-stepsize 1 --max-steps 30"
+    compression = "--compressor qsgd:6 --consensus-stepsize 1 --max-steps 30"
     assert last("--sync d_psgd --max-steps 30") < 1e-14
-    assert last(f"--sync parallel_choco {told}") < 1e-10
-    assert last(f"--sync deep_squeeze {told}") > 1e-6
+    assert last(f"--sync parallel_choco {compression}") < 1e-10
+    assert last(f"--sync deep_squeeze {compression}") > 1e-6
 
 
-def test_only_those_who_correct_for_unlike_data_find_the_optimum() -> None:
+def test_only_methods_that_correct_for_non_iid_data_reach_the_optimum() -> None:
     options = "--epochs 1 --warmup-steps 0 --momentum 0 --lr-schedule constant --learning-rate 0.5 --max-steps 150"
     gaps = {
         sync: regress(parse_resnet([*options.split(), "--sync", sync, *more.split()]), nodes=5)
@@ -38,7 +38,7 @@ def toy(measure: object) -> Study:
     return Study("A toy", "--common", runs, measure, in_pairs)  # type: ignore[arg-type]
 
 
-def test_an_interrupted_bench_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_interrupted_benchmark_resumes_without_repeating_runs(tmp_path: Path) -> None:
     made: list[str] = []
 
     def measure(command: str) -> Result:
@@ -78,13 +78,13 @@ def test_differences_are_between_runs_of_the_same_seed() -> None:
     )
 
 
-def test_bytes_are_shown_as_parts_of_what_the_first_two_send() -> None:
+def test_bytes_are_shown_relative_to_the_first_two_runs() -> None:
     sent = {"all-reduce": 2e6, "gossip, fp32": 2.2e6, "CHOCO, sign": 7e4}
     lines = in_bytes(STUDIES["bytes"], {label: {0: {"bytes": count}} for label, count in sent.items()}).splitlines()
     assert lines[-1] == "| CHOCO, sign | 70.0 | 1/28.6 | 1/31.4 |"
 
 
-def test_all_runs_of_the_studies_are_commands_that_trainers_take() -> None:
+def test_all_study_commands_parse() -> None:
     for study in STUDIES.values():
         for run in study.runs:
             parse_resnet(command_of(study, run, 0).rpartition(" -- ")[2].split())

@@ -130,7 +130,7 @@ def imports(tree: ast.AST, *, for_types: bool = False) -> Iterator[tuple[int, st
 
 
 def touched(tree: ast.AST) -> Iterator[tuple[int, str]]:
-    """(line, what) of every use of the paths, the environment or a file."""
+    """Yield (line, expression) for every use of `sys.path`, the environment or a file."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Attribute) and ast.unparse(node) in TOUCHES:
             yield node.lineno, ast.unparse(node)
@@ -271,7 +271,7 @@ def test_the_launcher_starts_without_torch() -> None:
 
 
 def sizes(root: Path) -> Iterator[tuple[str, int, int]]:
-    """(what, its lines, how many it may have), of every function."""
+    """Yield (location, line count, limit) for every function."""
     for package in ("pipeline", "heturun"):
         for path in sorted((root / package).rglob("*.py")):
             tree, where = parsed(path)[1], path.relative_to(root)

@@ -1,4 +1,4 @@
-"""Nothing that comes over a network is unpickled: what would do so does not occur in the code."""
+"""A static check that the source never unpickles data from the network."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ COLLECTIVES = (
     "recv_object_list",
 )  # fmt: skip
 LOADERS = ("pickle", "cPickle", "dill", "cloudpickle", "marshal", "shelve", "joblib")
-ELSEWHERE = {
+EXEMPT_FILES = {
     "pipeline/coordination/state/snapshot.py",
     "pipeline/datasets/vision/cifar.py",
     "pipeline/train/checkpointing/dcp.py",
     "pipeline/train/checkpointing/dcp_metadata.py",
-}  # read files, through an unpickler of their own
+}  # these read files, through their own restricted unpickler
 
 
-def complaints(text: str) -> Iterator[str]:
+def unsafe_uses(text: str) -> Iterator[str]:
     for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.Import | ast.ImportFrom):
             names = [node.module or ""] if isinstance(node, ast.ImportFrom) else [alias.name for alias in node.names]
@@ -41,7 +41,7 @@ def complaints(text: str) -> Iterator[str]:
 @pytest.mark.parametrize("package", ["pipeline", "heturun"])
 def test_nothing_is_unpickled(package: str) -> None:
     files = {path.relative_to(ROOT).as_posix(): path for path in (ROOT / package).rglob("*.py")}
-    found = {name: list(complaints(path.read_text())) for name, path in files.items() if name not in ELSEWHERE}
+    found = {name: list(unsafe_uses(path.read_text())) for name, path in files.items() if name not in EXEMPT_FILES}
     assert not {name: each for name, each in found.items() if each}
 
 
@@ -57,9 +57,9 @@ def test_nothing_is_unpickled(package: str) -> None:
         "np.load(f, allow_pickle=True)",
     ],
 )
-def test_what_unpickles_is_found(text: str) -> None:
-    assert list(complaints(text))
+def test_check_finds_unpickling(text: str) -> None:
+    assert list(unsafe_uses(text))
 
 
-def test_what_does_not_is_let_through() -> None:
-    assert not list(complaints("torch.load(f, weights_only=True)\nnp.load(f)\njson.loads(x)\ndist.all_gather(a, b)"))
+def test_check_allows_safe_loaders() -> None:
+    assert not list(unsafe_uses("torch.load(f, weights_only=True)\nnp.load(f)\njson.loads(x)\ndist.all_gather(a, b)"))

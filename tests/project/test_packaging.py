@@ -1,4 +1,4 @@
-"""What is installed: the same for pip and conda users, and nothing that shadows another package."""
+"""Packaging: pip and conda get the same dependencies, and nothing installed shadows another package."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def project() -> dict[str, Any]:
     return tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 
 
-def same(requirement: str) -> str:
-    """A requirement without the spaces that mean nothing."""
+def normalize(requirement: str) -> str:
+    """Strip insignificant whitespace from a requirement."""
     return re.sub(r"\s*([<>=~!;,]+)\s*", r"\1", requirement.strip())
 
 
@@ -37,15 +37,15 @@ def test_conda_users_get_the_same_dependencies_as_pip_users() -> None:
     conda = [entry for entry in described["dependencies"] if isinstance(entry, str)]
     (pip,) = [entry["pip"] for entry in described["dependencies"] if isinstance(entry, dict)]
     wanted = project()["project"]
-    assert sorted(map(same, pip)) == sorted(
-        map(same, [*wanted["dependencies"], *wanted["optional-dependencies"]["dev"]])
+    assert sorted(map(normalize, pip)) == sorted(
+        map(normalize, [*wanted["dependencies"], *wanted["optional-dependencies"]["dev"]])
     )
-    assert same(conda[0]) == same("python" + wanted["requires-python"]) and "pip" in conda
+    assert normalize(conda[0]) == normalize("python" + wanted["requires-python"]) and "pip" in conda
 
 
-def test_the_floor_pins_every_dependency_to_its_lower_bound() -> None:
+def test_floors_pin_every_dependency_to_its_lower_bound() -> None:
     pinned = floors((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    declared = [same(entry).partition(";")[0] for entry in project()["project"]["dependencies"]]
+    declared = [normalize(entry).partition(";")[0] for entry in project()["project"]["dependencies"]]
     assert [entry for entry in declared if entry.replace(">=", "==") not in pinned] == []
 
 
@@ -61,12 +61,13 @@ def test_the_command_that_is_installed_is_heturun() -> None:
     assert list(project()["project"]["scripts"]) == ["heturun"]
 
 
-DISTRIBUTIONS = {"yaml": "pyyaml", "sklearn": "scikit-learn", "zmq": "pyzmq"}  # of modules with another name
-BROUGHT = {"numpy": "torchvision", "PIL": "torchvision"}  # modules of a dependency's own dependency
+# modules whose distribution has another name
+DISTRIBUTIONS = {"yaml": "pyyaml", "sklearn": "scikit-learn", "zmq": "pyzmq"}
+TRANSITIVE = {"numpy": "torchvision", "PIL": "torchvision"}  # modules that come with a dependency
 
 
 def foreign_imports(pattern: str) -> Iterator[tuple[str, str]]:
-    """(file, top-level module) of every import of somebody else's code."""
+    """Yield (file, top-level module) for every third-party import."""
     own = {path.name for path in ROOT.iterdir() if path.is_dir()} | {path.stem for path in ROOT.glob("*.py")}
     for path in ROOT.glob(pattern):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
@@ -83,7 +84,7 @@ def test_the_top_level_datasets_directory_imports_only_our_code() -> None:
 
 @pytest.mark.parametrize("pattern", ["heturun/**/*.py", "pipeline/**/*.py"])
 def test_every_import_is_declared(pattern: str) -> None:
-    declared = {re.split(r"[^\w.-]", same(entry))[0].lower() for entry in project()["project"]["dependencies"]}
-    wanted = [(file, BROUGHT.get(name, DISTRIBUTIONS.get(name, name))) for file, name in foreign_imports(pattern)]
+    declared = {re.split(r"[^\w.-]", normalize(entry))[0].lower() for entry in project()["project"]["dependencies"]}
+    wanted = [(file, TRANSITIVE.get(name, DISTRIBUTIONS.get(name, name))) for file, name in foreign_imports(pattern)]
     assert wanted, f"no imports in {pattern}: has it moved?"
     assert [pair for pair in wanted if pair[1] not in declared] == []

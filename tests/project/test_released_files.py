@@ -71,8 +71,8 @@ def run_again(run, folder, monkeypatch, *options):
 @pytest.mark.parametrize("run", runs_with("checkpoint"))
 def test_a_checkpoint_resumes_to_the_result_of_its_release(run, tmp_path, monkeypatch, capsys):
     weights = run_again(run, tmp_path, monkeypatch, "--max-steps", 8)
-    said = capsys.readouterr().out
-    assert "after 4 updates, with weights" in said and "left out" not in said, said
+    output = capsys.readouterr().out
+    assert "after 4 updates, with weights" in output and "left out" not in output, output
     curve = read(tmp_path / "out" / "summary.json")["curve"]
     stored = dcp.read_values(dcp.latest(tmp_path / "checkpoint"))["journal"]["curve"]
     assert curve[: len(stored)] == stored and curve[-1][0] == 8
@@ -125,7 +125,7 @@ def test_the_results_of_a_comparison_are_read_and_written_again_whole(tmp_path):
 
 @pytest.mark.parametrize("run", runs_with("trace"))
 def test_a_trace_is_read_with_its_settings(run, tmp_path):
-    folder = shutil.copytree(FIXTURES / run / "trace", tmp_path / "trace")  # telling adds pictures
+    folder = shutil.copytree(FIXTURES / run / "trace", tmp_path / "trace")  # the report writes plots into it
     recordings = read_recordings(folder)
     stored = [read(path)["report"]["spans"] for path in sorted(folder.iterdir())]
     assert [len(each.report.spans) for each in recordings] == [len(spans) for spans in stored]

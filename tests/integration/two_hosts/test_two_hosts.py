@@ -46,7 +46,7 @@ def launcher(request: pytest.FixtureRequest) -> str:
 
 
 class Launch:
-    """heturun on one of the hosts, with a cluster file and layouts in a folder of its own."""
+    """Runs heturun on one of the hosts, from a directory with a cluster file and layouts."""
 
     def __init__(self, net: TwoHosts, folder: Path) -> None:
         self.net, self.folder = net, folder
@@ -82,7 +82,7 @@ class Launch:
         )
 
     def run(self, launcher: str, code: str, **keywords: Any) -> tuple[int, list[str]]:
-        """Exit status and lines; nothing may be left on either host."""
+        """Run a job, assert that it leaves no process on either host, and return its status and output lines."""
         return self.end(self.start(launcher, code, **keywords))
 
     def end(self, job: subprocess.Popen[str], *, within_s: float = LIMIT_S, read: str = "") -> tuple[int, list[str]]:
@@ -94,7 +94,7 @@ class Launch:
         return job.returncode, (read + output).splitlines()
 
     def until(self, job: subprocess.Popen[str], word: str, count: int) -> str:
-        """Reads until `count` lines contain `word`."""
+        """Read output until `word` has appeared `count` times."""
         read = ""
         assert job.stdout is not None
         while read.count(word) < count:
@@ -110,7 +110,7 @@ def launch(hosts: TwoHosts, tmp_path: Path) -> Launch:
 
 
 def told(lines: list[str]) -> dict[int, dict[str, Any]]:
-    """What the ranks said of themselves, by rank."""
+    """Parse the output of the TELL script into a dict by rank."""
     values = [json.loads(line.partition("TOLD ")[2]) for line in lines if "TOLD " in line]
     return {int(value["RANK"]): value for value in values}
 
@@ -153,7 +153,9 @@ def test_the_users_paths_directory_and_variables_reach_the_other_host(launch: La
     assert far["arguments"][:2] == ["two words", "$HOME"]
 
 
-def test_addresses_lead_from_host_to_host_though_the_own_name_means_the_loopback(launch: Launch, launcher: str) -> None:
+def test_ranks_advertise_routable_addresses_when_the_hostname_resolves_to_loopback(
+    launch: Launch, launcher: str
+) -> None:
     own = launch.net.addresses
     status, lines = launch.run(launcher, TELL, layout="pair")
     assert status == 0, lines
@@ -164,7 +166,7 @@ def test_addresses_lead_from_host_to_host_though_the_own_name_means_the_loopback
     assert addresses(lines) == [own["w0"], own["w1"]]
 
 
-def test_ipv6_addresses_can_be_told_to_the_others(launch: Launch, launcher: str) -> None:
+def test_ranks_advertise_configured_ipv6_addresses(launch: Launch, launcher: str) -> None:
     own = launch.net.addresses6
     launch.cluster(
         f"{{host: w0, workers: 4, chief: true, address: '{own['w0']}'}}",
@@ -176,14 +178,14 @@ def test_ipv6_addresses_can_be_told_to_the_others(launch: Launch, launcher: str)
     assert all(value["HETURUN_CONTROL"].startswith(f"[{own['w0']}]:") for value in told(lines).values())
 
 
-def test_an_interface_gives_the_address(launch: Launch, launcher: str) -> None:
+def test_interface_option_selects_the_address(launch: Launch, launcher: str) -> None:
     launch.cluster("{host: w0, workers: 4, chief: true, interface: e0}", "{host: w1, workers: 4, interface: e0}")
     status, lines = launch.run(launcher, TELL, layout="pair")
     assert status == 0, lines
     assert addresses(lines) == [launch.net.addresses[name] for name in NAMES]
 
 
-def test_names_with_dots_work(launch: Launch, launcher: str) -> None:
+def test_dotted_host_names_work(launch: Launch, launcher: str) -> None:
     launch.cluster("{host: w0.example.org, workers: 1, chief: true}", "{host: w1.example.org, workers: 1}")
     status, lines = launch.run(launcher, TELL, layout="dotted")
     assert status == 0, lines
@@ -296,14 +298,14 @@ def test_a_host_that_refuses_the_key_is_named(launch: Launch, launcher: str) -> 
     assert all(value["hostname"] == "w0" for value in told(lines).values())
 
 
-def test_a_host_without_an_address_is_the_users_mistake(launch: Launch, launcher: str) -> None:
+def test_unresolvable_host_is_a_usage_error(launch: Launch, launcher: str) -> None:
     launch.cluster("{host: w0, workers: 4, chief: true}", "{host: nowhere, workers: 4}")
     status, lines = launch.run(launcher, TELL, layout=None)
     assert status == 2
     assert len(lines) == 1 and "nowhere" in lines[0] and "address" in lines[0]
 
 
-def test_the_hosts_vanish_when_the_process_that_made_them_is_killed() -> None:
+def test_namespaces_are_removed_when_their_creator_is_killed() -> None:
     code = """
 import time
 from tests.helpers import netns
@@ -331,7 +333,7 @@ with netns.two_hosts() as net:
 
 
 def traces_of(tag: str, folder: Path) -> list[str]:
-    """What there still is of the hosts with that tag."""
+    """List the leftover links, namespaces and directory of the hosts with this tag."""
     links = subprocess.run(["ip", "-o", "link"], capture_output=True, text=True, timeout=20).stdout
     spaces = [str(path) for place in ("/run/netns", "/etc/netns") for path in Path(place).glob(f"*{tag}*")]
     return [line for line in links.splitlines() if tag in line] + spaces + [str(folder)] * folder.exists()

@@ -1,4 +1,4 @@
-"""Elastic jobs over two hosts: ranks killed, cables pulled, a host switched off (tests/helpers/netns.py)."""
+"""Elastic jobs on two hosts: killed ranks, link outages and a powered-off host (tests/helpers/netns.py)."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from pipeline.placement import rcpu
 pair = [[rcpu("w0", 0), rcpu("w1", 0)]]  # a host is a pipeline of one stage
 """
 CLUSTER = "nodes: [{host: w0, workers: 1, servers: 1, chief: true}, {host: w1, workers: 1}]"
-STEPS = 400  # of 0.2 s: far longer than anything here takes, but the test ends it
-HEARTBEAT_S = 3  # a busy machine may keep a process from speaking for a second or two
+STEPS = 400  # 0.2 s each: far longer than any test, which ends the job early
+HEARTBEAT_S = 3  # a busy machine may delay a heartbeat by a second or two
 OUTAGE_S = 6.5  # a host counts as cut off after 5 s, which an elastic job survives
 END_S = 90.0
 KILLED = "pipeline 1 (rank 1 (w1, stage 0, pipeline 1) was ended by signal 9 (SIGKILL))"
@@ -50,7 +50,7 @@ class Job:
         self.text = ""  # what it has printed so far
 
     def until(self, pattern: str) -> None:
-        """Reads until a line has `pattern`."""
+        """Read output until a line matches `pattern`."""
         assert self.process.stdout is not None
         for line in self.process.stdout:
             self.text += line
@@ -59,7 +59,7 @@ class Job:
         raise AssertionError(f"the job ended without {pattern!r}:\n{self.text}")
 
     def end(self) -> list[str]:
-        """Lets it come to its end, which must be a good one; all its lines."""
+        """Let the job finish at full speed, assert that it succeeds, and return all its output lines."""
         self.hurry.touch()
         rest, _ = self.process.communicate(timeout=END_S)
         self.text += rest
@@ -77,7 +77,10 @@ def job(
     layout: str = LAYOUT,
     words: Sequence[str] = ("--preduce",),
 ) -> Iterator[Job]:
-    """One that is training; in the end it must leave no process behind. `words` are of its command, and decide."""
+    """Start a job, yield it once it trains, and assert that it leaves no process behind.
+
+    `words` are the training script's arguments that select the synchroniser.
+    """
     (folder / "layouts.py").write_text(layout)
     (folder / "two.yml").write_text(cluster)
     heturun = [sys.executable, "-m", "heturun", "-c", "two.yml", "-i", str(net.key), "--launcher", launcher, *options]
@@ -119,7 +122,7 @@ def job(
 
 
 def worker_on(net: TwoHosts, host: str) -> int:
-    """The pid of the training process there."""
+    """Return the pid of the training process on `host`."""
     (pid,) = (
         pid for pid, line in net.processes_in(host).items() if line.startswith("python3") and "fast_emulation" in line
     )
@@ -127,9 +130,7 @@ def worker_on(net: TwoHosts, host: str) -> int:
 
 
 @both_launchers
-def test_a_killed_rank_on_the_other_host_starts_again_as_often_as_allowed(
-    hosts: TwoHosts, tmp_path: Path, launcher: str
-) -> None:
+def test_killed_remote_rank_restarts_up_to_max_restarts(hosts: TwoHosts, tmp_path: Path, launcher: str) -> None:
     with job(hosts, tmp_path, launcher, "--max-restarts", "1") as running:
         os.kill(worker_on(hosts, "w1"), signal.SIGKILL)
         running.until(r"heturun: pipeline 1 is lost: .*SIGKILL.*; 1 pipeline continues")
@@ -142,7 +143,7 @@ def test_a_killed_rank_on_the_other_host_starts_again_as_often_as_allowed(
 
 
 @both_launchers
-def test_a_pulled_cable_is_the_same_as_a_freeze(hosts: TwoHosts, tmp_path: Path, launcher: str) -> None:
+def test_pipeline_rejoins_after_a_link_outage_without_a_restart(hosts: TwoHosts, tmp_path: Path, launcher: str) -> None:
     with job(hosts, tmp_path, launcher) as running:
         workers = [worker_on(hosts, host) for host in NAMES]
         hosts.unplug("w1")
@@ -161,9 +162,9 @@ def test_a_pulled_cable_is_the_same_as_a_freeze(hosts: TwoHosts, tmp_path: Path,
 
 
 @thorough
-def test_a_host_that_is_switched_off_costs_its_pipelines_alone(tmp_path: Path) -> None:
+def test_job_succeeds_without_a_powered_off_host(tmp_path: Path) -> None:
     with two_hosts() as net, job(net, tmp_path, "ssh" if find_mpirun() is None else "mpi") as running:
         net.switch_off("w1")
         running.until(r"pipeline 1 was declared lost: stage 0 was silent")
-        lines = running.end()  # heturun does not wait for what cannot answer
+        lines = running.end()  # heturun does not wait for an unreachable host
     assert lines[-1] == f"heturun: the job succeeded, but lost {CUT_OFF}"

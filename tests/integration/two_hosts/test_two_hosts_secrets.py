@@ -1,4 +1,4 @@
-"""What goes from host to host unread, and what is left on a host when the other one, or what came from it, is gone."""
+"""Two hosts: secrets never cross the link in clear text, leftovers are cleaned up, and startup errors are clear."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ def launch(hosts: TwoHosts, tmp_path: Path) -> Launch:
     return made
 
 
-class Cable:
-    """Hears every packet between the hosts."""
+class PacketCapture:
+    """Captures every packet on the test's own link between the two hosts."""
 
     def __init__(self, net: TwoHosts) -> None:
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
@@ -80,7 +80,7 @@ class Cable:
         return bytes(self.heard)
 
 
-def test_neither_the_key_nor_a_secret_variable_can_be_heard_between_the_hosts(launch: Launch, launcher: str) -> None:
+def test_key_and_secret_variables_are_encrypted_between_hosts(launch: Launch, launcher: str) -> None:
     code = (
         "import os, pathlib\n"
         "names = ['HF_TOKEN', 'GIVEN_SECRET', 'FILE_PASSWORD']\n"
@@ -89,22 +89,22 @@ def test_neither_the_key_nor_a_secret_variable_can_be_heard_between_the_hosts(la
     )
     more = f"env: {{FILE_PASSWORD: {SECRETS['FILE_PASSWORD']}}}\n"
     launch.cluster("{host: w0, workers: 4, chief: true}", "{host: w1, workers: 4}", more=more)
-    cable = Cable(launch.net)
+    capture = PacketCapture(launch.net)
     options = ("--env", f"GIVEN_SECRET={SECRETS['GIVEN_SECRET']}")
     status, lines = launch.run(launcher, code, options=options, HF_TOKEN=SECRETS["HF_TOKEN"])
-    heard = cable.cut()
+    heard = capture.cut()
     assert status == 0, lines
     got = [(launch.folder / f"got.{rank}").read_text().split() for rank in range(4)]
     key = got[0][0]
     assert got == [[key, *SECRETS.values()]] * 4
-    assert b"SSH-2.0" in heard  # it did listen
+    assert b"SSH-2.0" in heard  # the capture works
     for secret in (key.encode(), bytes.fromhex(key), *(value.encode() for value in SECRETS.values()), b"aloud"):
         assert heard.count(secret) == 0
 
 
 @needs_mpi
 @pytest.mark.parametrize("how", ["in order", "launcher", "mpirun", "agent", "cable"])
-def test_what_open_mpi_leaves_is_tidied_up_on_both_hosts_however_it_ends(launch: Launch, how: str) -> None:
+def test_open_mpi_files_are_removed_on_both_hosts_however_the_job_ends(launch: Launch, how: str) -> None:
     code = SHARING.replace("time.sleep(300)", "") if how == "in order" else SHARING
     (launch.folder / "layouts.py").write_text(FOUR)
     job = launch.start("mpi", code, layout="four")
@@ -116,9 +116,9 @@ def test_what_open_mpi_leaves_is_tidied_up_on_both_hosts_however_it_ends(launch:
         if how == "launcher":
             job.kill()
         elif how == "mpirun":
-            os.kill(the_pid(launch.net, "w0", "bin/prterun"), signal.SIGKILL)
+            os.kill(find_pid(launch.net, "w0", "bin/prterun"), signal.SIGKILL)
         elif how == "agent":
-            os.kill(the_pid(launch.net, "w1", "heturun.agent.main"), signal.SIGKILL)
+            os.kill(find_pid(launch.net, "w1", "heturun.agent.main"), signal.SIGKILL)
         elif how == "cable":
             launch.net.unplug("w0")
             wait_until_gone(launch.net, "w1")
@@ -133,8 +133,8 @@ def test_what_open_mpi_leaves_is_tidied_up_on_both_hosts_however_it_ends(launch:
         launch.net.plug("w0")
 
 
-def the_pid(net: TwoHosts, host: str, word: str) -> int:
-    """Of the first process whose own command has that word."""
+def find_pid(net: TwoHosts, host: str, word: str) -> int:
+    """Return the lowest pid on `host` whose own command, before any " -np ", contains `word`."""
     return min(pid for pid, line in net.processes_in(host).items() if word in line.partition(" -np ")[0])
 
 
@@ -145,7 +145,7 @@ def wait_until_gone(net: TwoHosts, host: str) -> None:
         time.sleep(0.05)
 
 
-def test_addresses_count_when_the_names_are_swapped(launch: Launch, launcher: str) -> None:
+def test_addresses_take_precedence_over_swapped_host_names(launch: Launch, launcher: str) -> None:
     own = launch.net.addresses
     launch.cluster(
         f"{{host: w1, servers: 1, workers: 4, chief: true, address: {own['w0']}}}",
@@ -158,9 +158,7 @@ def test_addresses_count_when_the_names_are_swapped(launch: Launch, launcher: st
     assert [ranks[rank]["HETURUN_ADDRESS"] for rank in range(2)] == [own["w1"], own["w0"]]
 
 
-def test_blanks_in_the_temporary_directory_and_percent_signs_in_the_keys_name_do_no_harm(
-    launch: Launch, launcher: str
-) -> None:
+def test_spaces_in_tmpdir_and_percent_signs_in_the_key_path_work(launch: Launch, launcher: str) -> None:
     folder = launch.folder / "temporary files"
     folder.mkdir()
     key = launch.folder / "my key 100%h"
@@ -180,7 +178,7 @@ def test_the_cause_of_a_failed_start_comes_last(launch: Launch, launcher: str) -
     assert "w1" in lines[-1] and "Permission denied" in lines[-1] and "ssh-copy-id w1" in lines[-1]
 
 
-def test_other_sources_on_the_second_host_are_said_in_one_line(launch: Launch, launcher: str) -> None:
+def test_version_mismatch_between_hosts_is_a_one_line_error(launch: Launch, launcher: str) -> None:
     code = (
         "import os, time\n"
         "from pipeline.cluster import version_check\n"

@@ -1,4 +1,4 @@
-"""What servers on several hosts carry, as the hosts' own kernels count it (tests/helpers/netns.py)."""
+"""Parameter servers on several hosts: traffic as counted by the kernel, and link outages (tests/helpers/netns.py)."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.integration.two_hosts.test_two_hosts_elastic import END_S, LAYOUT, OU
 
 SERVER = "-m pipeline.replicas.parameter_server.main"
 WEIGHTS_MB = 2  # of a stage
-GREETING = 1000  # bytes by which somebody who then asks nothing has shown that he holds the job's key
-LONG = r"^\[w\d/\d/0\] Epoch\[0\] Batch \[6\d\]"  # an exchange that is under way counts for little by then
+HANDSHAKE_BYTES = 1000  # upper bound on the bytes of a connection that only authenticates
+AFTER_60_BATCHES = r"^\[w\d/\d/0\] Epoch\[0\] Batch \[6\d\]"  # by then, an exchange in flight barely affects the totals
 BOTH_STAGES = """
 from pipeline.placement import rcpu
 pair = [[rcpu("w0", 0), rcpu("w0", 1)], [rcpu("w1", 0), rcpu("w1", 1)]]  # a host is a stage of two pipelines
@@ -27,20 +27,20 @@ pair = [[rcpu("w0", 0), rcpu("w0", 1)], [rcpu("w1", 0), rcpu("w1", 1)]]  # a hos
 
 
 def carried(net: TwoHosts, host: str) -> Counter[str]:
-    """Bytes that the server there was sent and has answered, by the address of whoever asked."""
+    """Return the bytes that the server on `host` has sent and received, by client address."""
     servers = [pid for pid, line in net.processes_in(host).items() if SERVER in line]
-    listening = lines_of(net, host, "-tlnpHO", servers)
+    listening = socket_lines(net, host, "-tlnpHO", servers)
     ports = {re.split(r"\s+", line)[3].rpartition(":")[2] for line in listening}
     found = Counter[str]()
-    for line in lines_of(net, host, "-tinpHO", servers):
+    for line in socket_lines(net, host, "-tinpHO", servers):
         here, there = re.split(r"\s+", line)[3:5]
         if here.rpartition(":")[2] in ports:
             found[there.rpartition(":")[0]] += sum(map(int, re.findall(r"bytes_(?:acked|received):(\d+)", line)))
     return found
 
 
-def lines_of(net: TwoHosts, host: str, options: str, pids: list[int]) -> list[str]:
-    """What `ss` says of the sockets of these processes."""
+def socket_lines(net: TwoHosts, host: str, options: str, pids: list[int]) -> list[str]:
+    """Return the lines of `ss` for the sockets of these processes."""
     shown = subprocess.run(net.command(host, ["ss", options]), capture_output=True, text=True, timeout=20, check=True)
     return [line for line in shown.stdout.splitlines() if any(f"pid={pid}," in line for pid in pids)]
 
@@ -64,9 +64,9 @@ def test_mixed_servers_carry_byteps_shares(tmp_path: Path, alone: int) -> None:
         two_hosts(*servers) as net,
         job(net, tmp_path, "ssh", cluster=cluster, layout=LAYOUT, words=words("mixed")) as running,
     ):
-        running.until(LONG)
+        running.until(AFTER_60_BATCHES)
         for host in NAMES:
-            os.kill(worker_on(net, host), signal.SIGSTOP)  # or those who are looked at last would have more
+            os.kill(worker_on(net, host), signal.SIGSTOP)  # otherwise the hosts measured last would count more
         bytes_of = {host: carried(net, host).total() for host in net.addresses}
         running.process.terminate()
         running.process.communicate(timeout=END_S)
@@ -78,8 +78,8 @@ def test_mixed_servers_carry_byteps_shares(tmp_path: Path, alone: int) -> None:
 
 @thorough
 @pytest.mark.parametrize("host", ["s0", "w1"])
-def test_a_server_whose_cable_was_pulled_counts_again_after_the_next_stop(tmp_path: Path, host: str) -> None:
-    """Alone on its host, or with a pipeline that is lost too; then the only server that was there all the time goes."""
+def test_server_rejoins_at_the_next_sync_point_after_a_link_outage(tmp_path: Path, host: str) -> None:
+    """The server is alone on its host or shares it with a pipeline. After it rejoins, the other server is killed."""
     others = (
         ", {host: w1, workers: 1}, {host: s0, servers: 1}" if host == "s0" else ", {host: w1, workers: 1, servers: 1}"
     )
@@ -113,12 +113,12 @@ def test_local_servers_send_no_parameter_to_another_host(tmp_path: Path) -> None
     cluster = "nodes: [{host: w0, workers: 2, servers: 1, chief: true}, {host: w1, workers: 2, servers: 1}]"
     options = words("local", "--pipeline", "pipedream")
     with two_hosts() as net, job(net, tmp_path, "ssh", cluster=cluster, layout=BOTH_STAGES, words=options) as running:
-        running.until(LONG)
-        askers = {host: carried(net, host) for host in net.addresses}
-        over_the_cable = net.carried("w0")
+        running.until(AFTER_60_BATCHES)
+        clients = {host: carried(net, host) for host in net.addresses}
+        link_bytes = net.carried("w0")
         running.process.terminate()
         running.process.communicate(timeout=END_S)
-    own = {host: counts.pop(net.addresses[host]) for host, counts in askers.items()}
+    own = {host: counts.pop(net.addresses[host]) for host, counts in clients.items()}
     assert min(own.values()) > 2 * 2 * 60 * WEIGHTS_MB * 1e6 * 0.9
-    assert all(counts.total() < GREETING for counts in askers.values()), askers
-    assert over_the_cable < WEIGHTS_MB * 1e6, "not as much as a stage's weights once"
+    assert all(counts.total() < HANDSHAKE_BYTES for counts in clients.values()), clients
+    assert link_bytes < WEIGHTS_MB * 1e6, "not as much as a stage's weights once"

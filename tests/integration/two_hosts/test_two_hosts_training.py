@@ -1,4 +1,4 @@
-"""The reference's command on two hosts, for real; and a rank of a training job that is killed."""
+"""Real training on two hosts: SDPipe's commands for ResNet and BERT, and a job with a killed rank."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.conftest import shared_data, thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.helpers.netns import TwoHosts, two_hosts
 
-REFERENCE = [
+SDPIPE_COMMAND = [
     "-c",
     "config/w0_w1.yml",
     "python3",
@@ -62,8 +62,8 @@ def start(net: TwoHosts, arguments: list[str]) -> subprocess.Popen[str]:
     )
 
 
-def twice(images: Path, folder: Path) -> Path:
-    """A data set with every photograph of `images` two times: four batches of 64 need more than there are."""
+def duplicate_images(images: Path, folder: Path) -> Path:
+    """Build a data set with each image twice, since `images` has too few for four batches of 64."""
     for image in sorted(images.glob("*/*.JPEG")):
         place = folder / "train" / image.parent.name
         place.mkdir(parents=True)
@@ -74,10 +74,10 @@ def twice(images: Path, folder: Path) -> Path:
 
 @thorough
 @pytest.mark.timeout(900)
-def test_the_reference_command_trains_across_two_hosts(hosts: TwoHosts, tmp_path: Path) -> None:
-    data = twice(shared_data("imagenet") / "train", tmp_path / "data")
+def test_sdpipe_resnet_command_trains_across_two_hosts(hosts: TwoHosts, tmp_path: Path) -> None:
+    data = duplicate_images(shared_data("imagenet") / "train", tmp_path / "data")
     places = ["--data", str(data), "--out", str(tmp_path / "out"), "--runs", str(tmp_path / "runs")]
-    job = start(hosts, [*REFERENCE, *SMALLER, *places])
+    job = start(hosts, [*SDPIPE_COMMAND, *SMALLER, *places])
     try:
         output, _ = job.communicate(timeout=800)
     finally:
@@ -143,8 +143,8 @@ def test_a_killed_rank_of_a_training_job_ends_it_on_both_hosts(hosts: TwoHosts, 
     assert hosts.wait_until_empty(within_s=2.0) == {}
 
 
-def spoken(net: TwoHosts, folder: Path, line: str, *arguments: str) -> str:
-    """What a job on both hosts, two pipelines of two stages, says until it has ended well."""
+def run_job(net: TwoHosts, folder: Path, line: str, *arguments: str) -> str:
+    """Run a 2x2 job on both hosts, assert that it succeeds, and return its output."""
     places = ["--placement", "two_hosts_2x2", "--out", str(folder / "out"), "--runs", str(folder / "runs")]
     job = start(net, ["-c", "config/w0_w1.yml", "python3", *line.split(), *places, *arguments])
     try:
@@ -157,8 +157,8 @@ def spoken(net: TwoHosts, folder: Path, line: str, *arguments: str) -> str:
 
 @thorough
 @pytest.mark.timeout(400)
-def test_the_reference_command_for_bert_says_its_line(hosts: TwoHosts, tmp_path: Path) -> None:
-    """On shards of Wikipedia; the model is thinner, and as deep."""
+def test_sdpipe_bert_command_logs_in_the_sdpipe_format(hosts: TwoHosts, tmp_path: Path) -> None:
+    """Trains on Wikipedia shards, with a narrower model of the same depth."""
     text, shards = tmp_path / "wiki.txt", tmp_path / "shards"
     text.write_text((shared_data("wiki") / "wiki.test.raw").read_text(encoding="utf-8")[:200_000], encoding="utf-8")
     job = Job(recipe=SampleConfig(sequence_length=128, max_predictions=20), shards=2, dup_factor=1)
@@ -166,6 +166,6 @@ def test_the_reference_command_for_bert_says_its_line(hosts: TwoHosts, tmp_path:
     line = "train_bert.py --batch-size 64 --learning-rate 1e-5 --epochs 5000 --pipeline pipedream --preduce"
     thinner = '{"hidden_size": 64, "num_attention_heads": 2, "intermediate_size": 128}'
     data = ["--data", str(shards), "--vocab", str(shards / "vocab.txt"), "--bert-config", thinner]
-    said = spoken(hosts, tmp_path, f"{line} --epochs 1 --batch-size 2 --max-steps 2", *data)
+    said = run_job(hosts, tmp_path, f"{line} --epochs 1 --batch-size 2 --max-steps 2", *data)
     numbers = r"loss \d+\.\d{4}  lm \d\.\d{4}e[+-]\d\d ns \d\.\d{4}e[+-]\d\d lr \d\.\d{4}e-\d\d, time \d+\.\d{4}"
     assert re.search(rf"^\[w1/1/0\] 0 TRAIN {numbers}$", said, re.MULTILINE), said

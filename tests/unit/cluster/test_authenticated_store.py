@@ -1,4 +1,4 @@
-"""The store where processes meet: what was not written with the job's key is refused, and runs nothing."""
+"""The authenticated rendezvous store: values not signed with the job's key are rejected, and never executed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.unit.cluster.test_world import finish, ranks_as_torchrun, start
 KEY = b"k" * 32
 
 
-def test_a_seal_holds_for_one_value_under_one_name_with_one_key() -> None:
+def test_signature_binds_key_name_and_value() -> None:
     written = sign(KEY, "joined/1", b"\x00value")
     assert verify(KEY, "joined/1", written) == b"\x00value"
     for key, name, value in [
@@ -33,7 +33,7 @@ def test_a_seal_holds_for_one_value_under_one_name_with_one_key() -> None:
 
 
 @pytest.mark.parametrize("text", ["x", "0" * 31, "00" * 15])
-def test_a_key_that_is_none_is_one_line(text: str) -> None:
+def test_malformed_key_is_a_one_line_error(text: str) -> None:
     with pytest.raises(UserError, match="HETURUN_KEY must have at least 32 hexadecimal digits; give every process"):
         job_key({"HETURUN_KEY": text})
     assert job_key({}) is None and job_key({"HETURUN_KEY": "00" * 16}) == b"\0" * 16
@@ -44,7 +44,7 @@ def open_one() -> Any:
     return TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, timeout=timedelta(seconds=5))
 
 
-def test_a_sealed_store_does_what_torchs_does(open_one: Any) -> None:
+def test_authenticated_store_behaves_like_a_torch_store(open_one: Any) -> None:
     top = authenticated(open_one, KEY)
     store = PrefixStore("torch", top)
     store.set("a", "text")
@@ -61,7 +61,7 @@ def test_a_sealed_store_does_what_torchs_does(open_one: Any) -> None:
     assert store.get("d") == b"4"
 
 
-def test_its_waits_have_the_deadline_that_was_set_last(open_one: Any) -> None:
+def test_waits_use_the_most_recent_timeout(open_one: Any) -> None:
     top = authenticated(open_one, KEY)
     store = PrefixStore("torch", top)
     store.set_timeout(timedelta(milliseconds=50))
@@ -73,7 +73,7 @@ def test_its_waits_have_the_deadline_that_was_set_last(open_one: Any) -> None:
 
 
 @pytest.mark.parametrize("key", [KEY, None])
-def test_a_crafted_pickle_in_the_store_is_one_line_and_runs_nothing(
+def test_crafted_pickle_in_the_store_is_rejected_without_running(
     tmp_path: Path, open_one: Any, capsys: pytest.CaptureFixture[str], key: bytes | None
 ) -> None:
     store = authenticated(open_one, key)
@@ -95,14 +95,14 @@ JOIN = """
 
 
 @pytest.mark.integration
-def test_a_stranger_cannot_join_a_job_and_finds_it_on_its_interface_only(tmp_path: Path) -> None:
+def test_job_listens_on_one_interface_and_rejects_unsigned_joins(tmp_path: Path) -> None:
     zero, one = ranks_as_torchrun(2, HETURUN_KEY=KEY.hex())
     job, port = start(tmp_path, JOIN, **zero), int(one["MASTER_PORT"])
-    stranger = TCPStore("127.0.0.1", port, timeout=timedelta(seconds=60), wait_for_workers=False)
-    stranger.wait(["heturun/0/joined/0"])
+    intruder = TCPStore("127.0.0.1", port, timeout=timedelta(seconds=60), wait_for_workers=False)
+    intruder.wait(["heturun/0/joined/0"])
     places = {c.laddr for c in psutil.Process(job.pid).net_connections() if c.status == psutil.CONN_LISTEN}
     assert places == {("127.0.0.1", port)}
-    stranger.set("heturun/0/joined/1", '["here", false, false, [0]]')
+    intruder.set("heturun/0/joined/1", '["here", false, false, [0]]')
     status, errors = finish(job)
     assert (status, errors) == (
         1, "error: 27 bytes in the store under 'heturun/0/joined/1' are not signed with this job's key\n"
@@ -115,11 +115,11 @@ def test_a_stranger_cannot_join_a_job_and_finds_it_on_its_interface_only(tmp_pat
         ("127.0.0.1", True, "127.0.0.1"),
         ("10.9.0.1", True, "10.9.0.1"),
         ("10.9.0.1", False, "10.9.0.1"),  # the one of several interfaces that the others will use
-        ("127.0.1.1", False, "192.168.7.1"),  # as a host of stock Debian knows itself
-        ("10.96.0.7", False, "192.168.7.1"),  # of a service in between
+        ("127.0.1.1", False, "192.168.7.1"),  # stock Debian maps its own host name to this
+        ("10.96.0.7", False, "192.168.7.1"),  # a service address that forwards to this host
     ],
 )
-def test_rank_zero_listens_where_the_others_look_for_it(agreed: str, one_host: bool, expected: str) -> None:
+def test_rank_zero_listens_on_the_address_that_peers_connect_to(agreed: str, one_host: bool, expected: str) -> None:
     here = Networks({"lo": ("127.0.0.1/8",), "eth1": ("10.9.0.1/24",), "eth0": ("192.168.7.1/24",)})
     own = "127.0.0.1" if one_host else "192.168.7.1"
     assert listening_address(agreed, own, here, one_host=one_host) == expected

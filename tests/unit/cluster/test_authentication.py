@@ -1,4 +1,4 @@
-"""Whoever does not hold the job's key: reads nothing of what is sent, changes nothing, and is in nobody's way."""
+"""Security of the control channel: encryption, handshakes, pending-connection limits, version checks, key delivery."""
 
 from __future__ import annotations
 
@@ -37,27 +37,27 @@ SECRET = "hf_abcdefghijklmnop"
 
 
 def pair(direction: bytes = b"c", nonces: bytes = b"n") -> tuple[Cipher, Cipher]:
-    """Both ends of one direction."""
+    """Return the sending and the receiving cipher of one direction."""
     return Cipher(KEY, direction, nonces), Cipher(KEY, direction, nonces)
 
 
 @pytest.mark.parametrize("text", [b"", b"x", b"\0" * 100, os.urandom(100_000)], ids=len)
-def test_what_was_sealed_opens_again(text: bytes) -> None:
+def test_encryption_round_trips(text: bytes) -> None:
     here, there = pair()
     for _ in range(2):
-        sealed = here.encrypt(text)
-        assert len(sealed) == len(text) + TAG_BYTES
-        assert there.decrypt(sealed) == text
+        ciphertext = here.encrypt(text)
+        assert len(ciphertext) == len(text) + TAG_BYTES
+        assert there.decrypt(ciphertext) == text
 
 
-def test_equal_texts_look_different_every_time_and_on_every_connection_and_way() -> None:
-    ways = [Cipher(KEY, direction, nonces) for direction in (b"c", b"s") for nonces in (b"1", b"2")]
-    sealed = [way.encrypt(b"\0" * 64)[:-TAG_BYTES] for way in ways for _ in range(3)]
-    assert len(set(sealed)) == len(sealed) == 12
-    assert b"\0" * 8 not in b"".join(sealed)
+def test_ciphertexts_differ_per_message_connection_and_direction() -> None:
+    ciphers = [Cipher(KEY, direction, nonces) for direction in (b"c", b"s") for nonces in (b"1", b"2")]
+    ciphertext = [cipher.encrypt(b"\0" * 64)[:-TAG_BYTES] for cipher in ciphers for _ in range(3)]
+    assert len(set(ciphertext)) == len(ciphertext) == 12
+    assert b"\0" * 8 not in b"".join(ciphertext)
 
 
-def test_a_message_that_was_changed_repeated_left_out_or_sent_back_does_not_open() -> None:
+def test_modified_replayed_skipped_or_reflected_messages_are_rejected() -> None:
     here, there = pair()
     first, second = here.encrypt(b"first"), here.encrypt(b"second")
     with pytest.raises(ValueError, match="changed"):
@@ -90,7 +90,7 @@ def test_an_isolated_agent_finds_cryptography_where_the_launcher_does() -> None:
 
 @contextmanager
 def hub(deliver: list[JobEvent] | None = None) -> Iterator[ControlServer]:
-    """A launcher's end without agents."""
+    """Run a control server without agents."""
     events = [] if deliver is None else deliver
     made = ControlServer(KEY, local_only=True, start=lambda ranks, incarnation: {}, deliver=events.append)
     made.serve()
@@ -101,7 +101,7 @@ def hub(deliver: list[JobEvent] | None = None) -> Iterator[ControlServer]:
 
 
 class Wiretap:
-    """Passes one connection on and keeps every byte of both ways; when it `spoils`, the last of them are changed."""
+    """Proxies one connection and records both directions. While `spoils` is set, it flips a bit in each chunk."""
 
     def __init__(self, port: int) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -122,7 +122,7 @@ class Wiretap:
         other.shutdown(socket.SHUT_RDWR)
 
 
-def test_values_cross_the_control_channel_unread() -> None:
+def test_control_channel_carries_no_clear_text() -> None:
     with hub() as launcher:
         tap = Wiretap(launcher.port)
         control = LauncherClient(f"127.0.0.1:{tap.port}", KEY.hex(), 0)
@@ -134,7 +134,7 @@ def test_values_cross_the_control_channel_unread() -> None:
         assert tap.heard.count(word.encode()) == 0
 
 
-def test_a_connection_whose_bytes_are_changed_ends() -> None:
+def test_corrupted_connection_is_closed() -> None:
     with hub() as launcher:
         tap = Wiretap(launcher.port)
         control = LauncherClient(f"127.0.0.1:{tap.port}", KEY.hex(), 0)
@@ -145,7 +145,7 @@ def test_a_connection_whose_bytes_are_changed_ends() -> None:
             control.lookup("a", timeout_s=20)
 
 
-def test_twelve_hundred_connections_that_say_nothing_hinder_nobody() -> None:
+def test_1200_idle_connections_do_not_block_a_client() -> None:
     pending_connections.raise_file_limit()
     with hub() as launcher, ExitStack() as silent:
         threads = threading.active_count()
@@ -158,7 +158,7 @@ def test_twelve_hundred_connections_that_say_nothing_hinder_nobody() -> None:
         control.close()
 
 
-def test_the_oldest_has_to_go_when_the_porch_is_full() -> None:
+def test_oldest_pending_connection_is_dropped_at_the_limit() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, ExitStack() as callers:
         waiting = PendingConnections(listener, limit=2)
         arrivals = waiting.arrivals()
@@ -176,7 +176,7 @@ def test_the_oldest_has_to_go_when_the_porch_is_full() -> None:
         assert list(arrivals) == []
 
 
-def test_a_holder_of_the_key_that_speaks_another_language_ends_only_its_own_connection(
+def test_malformed_hello_closes_only_that_connection(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with hub() as launcher:
@@ -187,13 +187,13 @@ def test_a_holder_of_the_key_that_speaks_another_language_ends_only_its_own_conn
         control = LauncherClient(f"127.0.0.1:{launcher.port}", KEY.hex(), 0)
         control.publish("still", "here")
         assert control.lookup("still", timeout_s=20) == "here"
-    said = capsys.readouterr().err
-    assert said.count("\n") == said.count("heturun: disconnected 127.0.0.1") == 3
-    assert "Traceback" not in said
+    errors = capsys.readouterr().err
+    assert errors.count("\n") == errors.count("heturun: disconnected 127.0.0.1") == 3
+    assert "Traceback" not in errors
 
 
 class OutOfFiles:
-    """A listening socket that cannot accept for want of descriptors until somebody has hung up."""
+    """A listener whose `accept` fails with EMFILE until a pending connection is closed."""
 
     def __init__(self, free: threading.Event) -> None:
         self.free, self.calls = free, 0
@@ -207,7 +207,7 @@ class OutOfFiles:
         return ours, None
 
 
-def test_accepting_goes_on_when_files_have_run_out_and_the_oldest_makes_room() -> None:
+def test_accept_recovers_from_emfile_by_dropping_the_oldest_connection() -> None:
     listener = OutOfFiles(threading.Event())
     arrivals = PendingConnections(listener).arrivals()  # type: ignore[arg-type]
     with next(arrivals), next(arrivals):
@@ -235,7 +235,7 @@ def hello(host: str, version_string: str | None, kind: str = "agent") -> channel
     return {"type": kind, "host": host, "edition": version_string}
 
 
-def test_agents_have_what_the_launcher_has_and_processes_what_the_first_one_has() -> None:
+def test_agent_versions_must_match_the_launcher_and_process_versions_the_first_process() -> None:
     known = VersionChecker(hello("w0", "0.1.0 (sources a)"))
     assert known.mismatch(hello("w1", "0.1.0 (sources a)")) is None
     other = known.mismatch(hello("w1", "0.1.0 (sources b)"))
@@ -246,7 +246,7 @@ def test_agents_have_what_the_launcher_has_and_processes_what_the_first_one_has(
     assert "w3 has heturun yours, w1 has mine" in (known.mismatch(hello("w3", "yours", "process")) or "")
 
 
-def test_an_edition_tells_of_every_change_in_the_sources(tmp_path: Path) -> None:
+def test_version_string_changes_with_every_source_change(tmp_path: Path) -> None:
     (tmp_path / "pipeline" / "sub").mkdir(parents=True)
     (tmp_path / "heturun").mkdir()
     seen = [version_string(tmp_path)]
@@ -265,7 +265,7 @@ def test_the_version_is_that_of_the_package() -> None:
     assert f'\nversion = "{__version__}"\n' in text
 
 
-def test_another_edition_is_an_error_at_the_start_and_a_warning_when_a_pipeline_starts_again() -> None:
+def test_version_mismatch_is_an_error_at_startup_and_a_warning_on_restart() -> None:
     events: list[JobEvent] = []
     with hub(events) as launcher:
         for incarnation, answer in ((0, None), (1, {"type": "stop"})):
@@ -283,7 +283,7 @@ def test_another_edition_is_an_error_at_the_start_and_a_warning_when_a_pipeline_
 
 @pytest.mark.integration
 @pytest.mark.skipif(find_mpirun() is None, reason="no Open MPI here")
-def test_the_ranks_of_an_mpi_world_on_one_host_listen_to_nobody() -> None:
+def test_single_host_mpi_ranks_open_no_listening_port() -> None:
     code = (
         "from mpi4py import MPI; import psutil\n"
         "MPI.COMM_WORLD.barrier()\n"
@@ -294,7 +294,7 @@ def test_the_ranks_of_an_mpi_world_on_one_host_listen_to_nobody() -> None:
     assert done.stdout.count("LISTENS []") == 2, done.stdout + done.stderr
 
 
-def test_mpirun_is_told_no_secret_and_its_own_pages_come_before_the_cause() -> None:
+def test_mpirun_exports_no_variables_and_ssh_errors_are_shown_last() -> None:
     network = mpi.Network(None, None, None)
     argv = mpi.command(
         mpi.Mpirun("m", 5), [], host_name=str, agent=lambda _: [], network=network, folder=Path("/nowhere")
@@ -309,7 +309,7 @@ def test_mpirun_is_told_no_secret_and_its_own_pages_come_before_the_cause() -> N
 
 @pytest.mark.integration
 @pytest.mark.parametrize("dismissed", [True, False])
-def test_an_heir_settles_only_what_was_not_left_in_order(dismissed: bool, tmp_path: Path) -> None:
+def test_cleanup_process_removes_leftovers_unless_dismissed(dismissed: bool, tmp_path: Path) -> None:
     code = (
         "import os, signal, sys; from pathlib import Path\n"
         "from heturun.agent.mpi_cleanup import CleanupProcess, track_leftovers\n"
@@ -327,7 +327,7 @@ def test_an_heir_settles_only_what_was_not_left_in_order(dismissed: bool, tmp_pa
 
 
 @pytest.mark.integration
-def test_a_key_is_laid_down_for_its_owner_alone_and_goes_with_the_connection(tmp_path: Path) -> None:
+def test_key_files_are_private_and_removed_when_the_connection_closes(tmp_path: Path) -> None:
     folder = tmp_path / "job"
     line = deliver.remote_line(str(folder), ("3", "5"))
     shell = subprocess.Popen(["sh", "-c", line], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
@@ -341,14 +341,14 @@ def test_a_key_is_laid_down_for_its_owner_alone_and_goes_with_the_connection(tmp
         assert (path.read_text(), path.stat().st_mode & 0o777) == ("abc\n", 0o600)
     assert (
         subprocess.run(["sh", "-c", line], input="abc\n", text=True, capture_output=True).returncode != 0
-    )  # not twice
+    )  # a second delivery fails
     shell.communicate(timeout=10)
     assert not folder.exists()
 
 
 @pytest.mark.integration
 @pytest.mark.skipif(shutil.which("ssh") is None, reason="no ssh here")
-def test_ssh_reads_the_names_of_keys_with_signs_of_its_own(tmp_path: Path) -> None:
+def test_ssh_config_quotes_special_characters_in_key_paths(tmp_path: Path) -> None:
     for name in ("100%h", "a b", 'quo"te', "back\\slash"):
         ssh.write_config(tmp_path / "config", [], identity=tmp_path / name)
         shown = subprocess.run(
@@ -358,7 +358,7 @@ def test_ssh_reads_the_names_of_keys_with_signs_of_its_own(tmp_path: Path) -> No
         assert line.removeprefix("identityfile ").replace("%%", "%") == str(tmp_path / name)
 
 
-def test_an_address_counts_more_than_a_name() -> None:
+def test_address_takes_precedence_over_host_name() -> None:
     own = next(iter(hosts.local_names() - {hosts.LOCAL}))
     assert hosts.is_here(own) and hosts.is_local_without_dns(own)
     assert not hosts.is_here(own, "192.0.2.77") and not hosts.is_local_without_dns(own, "192.0.2.77")

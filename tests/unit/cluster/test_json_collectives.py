@@ -1,4 +1,4 @@
-"""Values over a process group are JSON: what is none is a clear error, and what was crafted runs nothing."""
+"""JSON collectives: values that are not JSON give clear errors, and crafted payloads are never executed."""
 
 from __future__ import annotations
 
@@ -66,22 +66,22 @@ def test_three_processes_gather_broadcast_and_fail_together(tmp_path: Path) -> N
         for job in jobs:
             job.kill()
     everyone = [json.loads((tmp_path / f"said-{rank}").read_text()) for rank in range(3)]
-    for rank, said in enumerate(everyone):
-        assert [each["rank"] for each in said["gathered"]] == [0, 1, 2]
-        assert said["gathered"][2]["long"] == "x" * 2000
-        assert said["at one"] == ([[0], [1], [2]] if rank == 1 else None)
-        assert said["from two"] == ["of", 2]
-        assert said["mistake"] == said["mistake of one"] == "UserError: profile bad.json: damaged; delete it"
+    for rank, result in enumerate(everyone):
+        assert [each["rank"] for each in result["gathered"]] == [0, 1, 2]
+        assert result["gathered"][2]["long"] == "x" * 2000
+        assert result["at one"] == ([[0], [1], [2]] if rank == 1 else None)
+        assert result["from two"] == ["of", 2]
+        assert result["mistake"] == result["mistake of one"] == "UserError: profile bad.json: damaged; delete it"
         assert (
-            said["no JSON"]
+            result["no JSON"]
             == "TypeError: rank 2 of the group: the value['a'][1] is a PosixPath, which is not JSON-serialisable"
         )
-        assert said["after all"] == [0, 1, 2]
-    assert [said["pair"] for said in everyone[1:]] == [[[1, 2], 2]] * 2
-    assert [said["pair at one"] for said in everyone[1:]] == [[1, 2], None]
+        assert result["after all"] == [0, 1, 2]
+    assert [result["pair"] for result in everyone[1:]] == [[[1, 2], 2]] * 2
+    assert [result["pair at one"] for result in everyone[1:]] == [[1, 2], None]
 
 
-def test_a_process_alone_gets_what_others_would() -> None:
+def test_single_process_gets_the_same_json_round_trip() -> None:
     value = {"a": [1, 2.5, None, True], "b": (0.1 + 0.2, -math.inf)}
     expected = {"a": [1, 2.5, None, True], "b": [0.1 + 0.2, -math.inf]}
     assert gather_values(value, None) == gather_values_at(value, None, receiver=0) == [expected]
@@ -97,25 +97,25 @@ def test_a_process_alone_gets_what_others_would() -> None:
         ("x" * MAX_BYTES, f"a value of {MAX_BYTES + 12} bytes is longer than {MAX_BYTES}"),
     ],
 )
-def test_what_is_no_json_is_told_with_its_place(value: Any, complaint: str) -> None:
+def test_non_json_value_error_names_its_path(value: Any, complaint: str) -> None:
     with pytest.raises(TypeError, match=f"rank 0 of the group: {complaint}"):
         gather_values(value, None)
 
 
-def test_a_value_that_holds_itself_is_told() -> None:
+def test_circular_value_is_a_type_error() -> None:
     value: list[Any] = []
     value.append(value)
     with pytest.raises(TypeError, match="rank 0 of the group"):
         gather_values(value, None)
 
 
-def test_a_mistake_is_raised_as_it_was_given() -> None:
+def test_user_error_is_reraised_unchanged() -> None:
     with pytest.raises(UserError, match=r"^--x 3: expected 4$"):
         broadcast_value(UserError("--x 3: expected 4"), None, source=0)
 
 
 class Bomb:
-    """Its pickle makes a file."""
+    """Creates a file when it is unpickled."""
 
     def __init__(self, trace: Path) -> None:
         self.trace = trace
@@ -137,7 +137,7 @@ def test_a_crafted_pickle_is_refused_in_one_line_and_runs_nothing(
 @pytest.mark.parametrize(
     "text", [b"[" * 100_000, b"{}", b"[]", b'["value"]', b'["else", 1]', b"9" * 5000, b"\xff\0", b""]
 )
-def test_odd_texts_are_forged(text: bytes) -> None:
+def test_malformed_payloads_raise_untrusted_message(text: bytes) -> None:
     with pytest.raises(UntrustedMessage, match="rank 1 of the group sent"):
         decoded(text, 1)
 

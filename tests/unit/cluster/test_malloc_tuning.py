@@ -1,4 +1,4 @@
-"""What a worker frees it has again at the next step, without a fault for every page."""
+"""malloc tuning: memory freed in one step is reused in the next without page faults."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ STEPS = """
 """
 
 
-def faults(what: str, **environment: str) -> int:
+def page_faults(what: str, **environment: str) -> int:
     program = "\n".join(line[4:] for line in STEPS.splitlines())
     command = [sys.executable, "-c", program, what]
     done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, env=environment, timeout=60)
@@ -37,12 +37,12 @@ def faults(what: str, **environment: str) -> int:
 
 @pytest.mark.integration
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="glibc alone has these settings")
-def test_memory_of_a_step_is_that_of_the_next() -> None:
-    assert faults("keep") < min(faults("as usual"), faults("keep, then give back")) / 10
+def test_keeping_freed_memory_avoids_page_faults() -> None:
+    assert page_faults("keep") < min(page_faults("as usual"), page_faults("keep, then give back")) / 10
 
 
 @pytest.mark.integration
-def test_the_environment_has_the_last_word() -> None:
+def test_malloc_environment_variables_disable_the_tuning() -> None:
     program = "from pipeline.cluster.malloc_tuning import keep_freed_memory; print(keep_freed_memory())"
     environment = {"MALLOC_TRIM_THRESHOLD_": "65536"}
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=ROOT, env=environment)

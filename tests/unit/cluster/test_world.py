@@ -1,4 +1,4 @@
-"""Who am I, and can I reach the others: with real processes, however they were started."""
+"""Rank discovery, rendezvous and failure reporting, with real processes under each kind of launcher."""
 
 from __future__ import annotations
 
@@ -24,10 +24,22 @@ from pipeline.report.progress import LiveProgress, make_progress
 
 ROOT = Path(__file__).resolve().parents[3]
 MPIRUN = Path(sys.executable).parent / "mpirun"
-STARTERS = ("RANK", "WORLD_SIZE", "LOCAL_", "MASTER_", "HETURUN_", "SLURM_", "OMPI_", "PMIX_", "PMI_", "GLOO_", "NCCL_")
+LAUNCHER_PREFIXES = (
+    "RANK",
+    "WORLD_SIZE",
+    "LOCAL_",
+    "MASTER_",
+    "HETURUN_",
+    "SLURM_",
+    "OMPI_",
+    "PMIX_",
+    "PMI_",
+    "GLOO_",
+    "NCCL_",
+)
 HERE = Networks({"lo": ("127.0.0.1/8", "::1/128"), "eth1": ("10.9.0.1/24",), "eth0": ("fd00::2/64", "192.168.7.1/24")})
 
-TALK = """
+COLLECTIVES_SCRIPT = """
     import json, os, sys
     from pathlib import Path
     from pipeline.cluster.world import join_world, report_failures
@@ -57,7 +69,7 @@ TALK = """
 
 def clean(extra: Mapping[str, str]) -> dict[str, str]:
     """This environment without any launcher's variables."""
-    kept = {key: value for key, value in os.environ.items() if not key.startswith(STARTERS)}
+    kept = {key: value for key, value in os.environ.items() if not key.startswith(LAUNCHER_PREFIXES)}
     path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
     return {**kept, "PYTHONPATH": path, "OMP_NUM_THREADS": "1", "ROOT": str(ROOT), **extra}
 
@@ -101,12 +113,12 @@ def ranks_as_torchrun(size: int, **extra: str) -> list[dict[str, str]]:
     ]
 
 
-def said(directory: Path, size: int) -> list[dict[str, object]]:
+def read_results(directory: Path, size: int) -> list[dict[str, object]]:
     return [json.loads((directory / f"said-{rank}").read_text()) for rank in range(size)]
 
 
 def check_two_by_two(directory: Path) -> list[dict[str, object]]:
-    everyone = said(directory, 4)
+    everyone = read_results(directory, 4)
     assert [each["place"] for each in everyone] == [[0, 0], [0, 1], [1, 0], [1, 1]]
     assert [each["last"] for each in everyone] == [["of", 1], ["of", 1], ["of", 3], ["of", 3]]
     assert [each["gathered"] for each in everyone] == [[0, 2, 4, 6], None, None, None]
@@ -119,24 +131,24 @@ def check_two_by_two(directory: Path) -> list[dict[str, object]]:
 
 
 @pytest.mark.integration
-def test_four_processes_with_torchruns_variables_talk_along_rows_and_columns(tmp_path: Path) -> None:
-    job = ranks_as_torchrun(4, HETURUN_KEY="ab" * 32)  # what they say in the store is sealed
-    jobs = [start(tmp_path, TALK, LAYOUT="local_2x2", **each) for each in job]
+def test_collectives_work_on_2x2_with_torchrun_variables(tmp_path: Path) -> None:
+    job = ranks_as_torchrun(4, HETURUN_KEY="ab" * 32)  # with a key, values in the store are signed
+    jobs = [start(tmp_path, COLLECTIVES_SCRIPT, LAYOUT="local_2x2", **each) for each in job]
     assert [finish(job) for job in jobs] == [(0, "")] * 4
     assert {each["launcher"] for each in check_two_by_two(tmp_path)} == {"torchrun"}
 
 
 @pytest.mark.integration
-def test_real_torchrun_whose_store_is_its_own(tmp_path: Path) -> None:
+def test_collectives_work_under_real_torchrun_with_its_own_store(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--standalone", "--no-python"]
-    status, errors = finish(start(tmp_path, TALK, command, LAYOUT="local_1x2"))
+    status, errors = finish(start(tmp_path, COLLECTIVES_SCRIPT, command, LAYOUT="local_1x2"))
     assert status == 0, errors
-    assert [each["sum"] for each in said(tmp_path, 2)] == [{"n": 0.2, "only": 1.0}] * 2
+    assert [each["sum"] for each in read_results(tmp_path, 2)] == [{"n": 0.2, "only": 1.0}] * 2
 
 
 @pytest.mark.integration
 def test_bare_mpirun_splits_one_world_into_pipelines(tmp_path: Path) -> None:
-    status, errors = finish(start(tmp_path, TALK, mpirun(4), LAYOUT="local_2x2"))
+    status, errors = finish(start(tmp_path, COLLECTIVES_SCRIPT, mpirun(4), LAYOUT="local_2x2"))
     assert status == 0, errors
     everyone = check_two_by_two(tmp_path)
     assert {each["launcher"] for each in everyone} == {"mpirun"} and all(each["mpi"] for each in everyone)
@@ -147,21 +159,21 @@ def test_bare_mpirun_splits_one_world_into_pipelines(tmp_path: Path) -> None:
 def test_slurms_variables_are_enough(tmp_path: Path) -> None:
     job = {"SLURM_NTASKS": "2", "SLURM_JOB_ID": free_port(), "SLURM_JOB_NODELIST": "here", "SLURM_TASKS_PER_NODE": "2"}
     place = [{**job, "SLURM_STEP_ID": "0", "SLURM_PROCID": str(rank), "SLURM_LOCALID": str(rank)} for rank in range(2)]
-    jobs = [start(tmp_path, TALK, LAYOUT="local_2x1", **each) for each in place]
+    jobs = [start(tmp_path, COLLECTIVES_SCRIPT, LAYOUT="local_2x1", **each) for each in place]
     assert [finish(job) for job in jobs] == [(0, "")] * 2
-    assert [each["last"] for each in said(tmp_path, 2)] == [["of", 1]] * 2
+    assert [each["last"] for each in read_results(tmp_path, 2)] == [["of", 1]] * 2
 
 
 @pytest.mark.integration
 def test_a_lone_process_is_one_stage_of_one_pipeline(tmp_path: Path) -> None:
-    assert finish(start(tmp_path, TALK)) == (0, "")
-    alone = said(tmp_path, 1)[0]
+    assert finish(start(tmp_path, COLLECTIVES_SCRIPT)) == (0, "")
+    alone = read_results(tmp_path, 1)[0]
     assert alone["place"] == [0, 0] and alone["gathered"] == [0] and alone["launcher"] == "nobody"
     assert alone["mpi"] is False and "comm" not in alone
 
 
 @pytest.mark.integration
-def test_whoever_does_not_join_is_named_with_its_host(tmp_path: Path) -> None:
+def test_missing_ranks_are_named_with_their_hosts(tmp_path: Path) -> None:
     code = """
         import os
         from pathlib import Path
@@ -194,7 +206,7 @@ def test_rank_zero_missing_is_named_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-def test_a_rank_that_dies_later_is_named_by_those_who_wait_for_it(tmp_path: Path) -> None:
+def test_dead_rank_is_named_by_waiting_peers(tmp_path: Path) -> None:
     code = """
         import os
         from pathlib import Path
@@ -221,7 +233,7 @@ def test_a_rank_that_dies_later_is_named_by_those_who_wait_for_it(tmp_path: Path
 
 @pytest.mark.integration
 def test_the_wrong_number_of_processes_is_one_line_with_the_layouts_that_fit(tmp_path: Path) -> None:
-    jobs = [start(tmp_path, TALK, LAYOUT="pipe_4_4", **each) for each in ranks_as_torchrun(2)]
+    jobs = [start(tmp_path, COLLECTIVES_SCRIPT, LAYOUT="pipe_4_4", **each) for each in ranks_as_torchrun(2)]
     for status, errors in map(finish, jobs):
         assert status == 2
         assert errors.startswith(
@@ -231,7 +243,7 @@ def test_the_wrong_number_of_processes_is_one_line_with_the_layouts_that_fit(tmp
 
 
 @pytest.mark.integration
-def test_an_mpi_rank_that_fails_takes_the_others_with_it(tmp_path: Path) -> None:
+def test_failing_mpi_rank_aborts_the_others(tmp_path: Path) -> None:
     code = """
         import os, time
         from pathlib import Path
@@ -256,7 +268,7 @@ def test_an_error_leaves_a_traceback_and_status_one(capsys: pytest.CaptureFixtur
 
 
 class Launcher:
-    """A control channel that remembers."""
+    """A fake control channel that records its calls."""
 
     def __init__(self) -> None:
         self.failures: list[tuple[str, bool]] = []
@@ -277,7 +289,7 @@ class Launcher:
         self.statuses.append(status)
 
 
-def test_the_launcher_learns_whose_fault_it_was() -> None:
+def test_failures_are_reported_to_the_launcher_as_primary_or_secondary() -> None:
     launcher = Launcher()
     for error in (UserError("--x 3: expected 4"), PeerLost("stage 1 went away"), ValueError("a bug")):
         with pytest.raises(SystemExit), report_failures(launcher):
@@ -316,7 +328,7 @@ def heturun_environment(rank: int, layout: str = "two_hosts_2x2") -> dict[str, s
 
 
 def test_under_heturun_a_rank_knows_its_place_and_who_is_remote(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [name for name in os.environ if name.startswith(STARTERS)]:
+    for name in [name for name in os.environ if name.startswith(LAUNCHER_PREFIXES)]:
         monkeypatch.delenv(name)
     for name, value in heturun_environment(3).items():
         monkeypatch.setenv(name, value)
@@ -370,7 +382,7 @@ def test_under_heturun_rank_zero_publishes_where_it_listens(tmp_path: Path, addr
 
 
 @pytest.mark.integration
-def test_a_rank_zero_that_never_publishes_is_named_and_not_our_fault(tmp_path: Path) -> None:
+def test_unpublished_rank_zero_address_is_a_secondary_failure(tmp_path: Path) -> None:
     job = start(tmp_path, FILES, **heturun_environment(2), HETURUN_ADDRESS="127.0.0.1", SECONDS="1")
     status, errors = finish(job)
     assert status == 1
@@ -378,10 +390,10 @@ def test_a_rank_zero_that_never_publishes_is_named_and_not_our_fault(tmp_path: P
     assert (tmp_path / "failed-True").exists()
 
 
-# --- what all ranks must see alike
+# --- decisions that all ranks must agree on
 
 
-def test_nccl_serves_only_if_every_rank_has_a_gpu_of_its_own() -> None:
+def test_nccl_requires_a_dedicated_gpu_for_every_rank() -> None:
     own, shared, none = (
         PeerInfo("w0", cuda, shares, (0,)) for cuda, shares in ((True, False), (True, True), (False, False))
     )
@@ -390,20 +402,20 @@ def test_nccl_serves_only_if_every_rank_has_a_gpu_of_its_own() -> None:
     assert nccl_fails([own, none])
 
 
-def test_cores_are_those_that_the_ranks_of_a_host_may_use_together() -> None:
+def test_oversubscription_counts_the_union_of_a_hosts_cores() -> None:
     bound = [PeerInfo("w0", False, False, (core,)) for core in (0, 1)]  # as mpirun binds them
     pinned = [PeerInfo("w1", False, False, (4, 5))] * 3  # as in a container of two cores
     assert not is_oversubscribed([*bound, *pinned], "w0", quota=64)
     assert is_oversubscribed([*bound, *pinned], "w1", quota=64)
     assert is_oversubscribed(bound, "w0", quota=1.5)
-    # of a pipeline's ranks among others of the host: they share its cores, or have been given cores of their own
+    # one pipeline's ranks, among others on the host: they share its cores, or are bound to their own
     assert is_oversubscribed([PeerInfo("w0", False, False, (0, 1, 2))] * 2, "w0", quota=64, ranks=4)
     assert not is_oversubscribed([PeerInfo("w0", False, False, (0, 1, 2, 3))] * 2, "w0", quota=64, ranks=4)
     assert not is_oversubscribed(bound[:2], "w0", quota=64, ranks=4)
     assert is_oversubscribed(bound[:2], "w0", quota=3, ranks=4)
 
 
-# --- who started us
+# --- launcher detection
 
 
 def test_torchrun_comes_before_slurm_and_slurm_before_a_lone_process() -> None:
@@ -425,16 +437,16 @@ def test_torchrun_comes_before_slurm_and_slurm_before_a_lone_process() -> None:
         ("node.with.dots[1-2]", "node.with.dots1"),
     ],
 )  # fmt: skip
-def test_the_first_host_of_slurms_notation(nodelist: str, first: str) -> None:
+def test_first_host_parses_slurm_node_lists(nodelist: str, first: str) -> None:
     assert first_host(nodelist) == first
 
 
-def test_tasks_of_a_node_in_slurms_notation() -> None:
+def test_tasks_on_node_parses_slurm_task_counts() -> None:
     assert [tasks_on_node("4(x2),1", node) for node in range(3)] == [4, 4, 1]
 
 
 @pytest.mark.parametrize(("rank", "expected"), [("5", "says rank 5 of 2; expected 0 to 1"), ("x", "RANK is 'x'")])
-def test_a_rank_that_cannot_be_is_refused(rank: str, expected: str) -> None:
+def test_invalid_rank_is_rejected(rank: str, expected: str) -> None:
     with pytest.raises(UserError, match=expected):
         identify({"RANK": rank, "WORLD_SIZE": "2", "MASTER_ADDR": "localhost"}, hostname="h")
 
@@ -450,7 +462,7 @@ def test_the_given_address_or_interface_wins_over_the_route() -> None:
         choose_address({"HETURUN_INTERFACE": "ib0"}, HERE, one_host=False, towards=None)
 
 
-def test_a_name_that_means_the_loopback_is_never_told_to_peers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loopback_address_is_never_advertised_to_other_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
     debian = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.1.1", 0))]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: debian)
     assert choose_address({"HETURUN_ADDRESS": "me"}, HERE, one_host=False, towards=None) == "10.9.0.1"
@@ -465,7 +477,7 @@ def test_gloo_and_nccl_get_the_interface_that_owns_the_address() -> None:
         set_interface({}, "10.9.9.9", HERE)
 
 
-def test_hosts_meet_in_a_network_that_all_are_in() -> None:
+def test_common_address_is_in_a_network_shared_by_all_hosts() -> None:
     w0, w1 = ["10.9.0.1/24", "192.168.7.1/24"], ["172.17.0.1/16", "192.168.7.2/24"]
     assert common_address([w0, w1]) == "192.168.7.1"
     assert common_address([["10.9.0.1/24"], ["10.8.0.1/24"]]) == "10.9.0.1"

@@ -1,4 +1,4 @@
-"""Emulated compute: waits as long as it says, learns, and travels like any other model."""
+"""Emulated compute (--emulate): ops take the configured time, and the model trains and pickles like any other."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ from tests.helpers.tiny_task import losses, tiny_settings
 ROOT = Path(__file__).resolve().parents[3]
 
 
-PACE = {Op.FORWARD: 0.002, Op.BACKWARD: 0.003}
+DURATIONS_S = {Op.FORWARD: 0.002, Op.BACKWARD: 0.003}
 
 
-class Watch:
-    """A clock that stands still unless it is waited on."""
+class FakeClock:
+    """A fake clock that advances only when it is waited on."""
 
     def __init__(self) -> None:
         self.time_s = 0.0
@@ -68,29 +68,29 @@ def emulated_job(stages: int, schedule: str, **options: Any) -> Job:
 @pytest.mark.parametrize(
     ("text", "expected"), [("2,3", Emulation(2, 3, 1)), ("0.5, 1, 10", Emulation(0.5, 1, 10)), ("0,0", Emulation(0, 0))]
 )
-def test_times_and_megabytes_are_read(text: str, expected: Emulation) -> None:
+def test_parse_emulate_reads_times_and_megabytes(text: str, expected: Emulation) -> None:
     assert parse_emulate(text) == expected
 
 
 @pytest.mark.parametrize("text", ["", "2", "2,3,4,5", "two,3", "-1,3", "2,3,0", "2,inf", "nan,1"])
-def test_a_mistake_is_told_in_one_line_when_settings_are_built(text: str) -> None:
+def test_invalid_emulate_value_is_a_one_line_error(text: str) -> None:
     with pytest.raises(UserError, match=r"^--emulate .*: expected .* as in 2,3 or 2,3,10$"):
         Settings(emulate=text)
 
 
-def test_compiling_and_waiting_exclude_each_other() -> None:
+def test_compile_with_emulate_is_rejected() -> None:
     with pytest.raises(UserError, match="--compile with --emulate"):
         Settings(emulate="2,3", compile=True)
 
 
-def test_ops_last_as_long_as_they_should_and_others_are_left_alone() -> None:
-    watch, done = Watch(), []
+def test_only_forward_and_backward_take_the_emulated_time() -> None:
+    watch, done = FakeClock(), []
 
     def handler(action: Action) -> None:
         done.append(action)
 
     ops = (Op.FORWARD, Op.BACKWARD, Op.UPDATE)
-    handlers = EmulatedDevice(PACE, watch).wrap(dict.fromkeys(ops, handler))
+    handlers = EmulatedDevice(DURATIONS_S, watch).wrap(dict.fromkeys(ops, handler))
     times = []
     for op in ops:
         handlers[op](Action(op, 7))
@@ -99,8 +99,8 @@ def test_ops_last_as_long_as_they_should_and_others_are_left_alone() -> None:
     assert done == [Action(op, 7) for op in ops]
 
 
-def test_the_arithmetic_is_part_of_the_time() -> None:
-    watch = Watch()
+def test_real_compute_counts_towards_the_emulated_time() -> None:
+    watch = FakeClock()
 
     def compute(action: Action) -> None:
         watch.time_s += 0.0015
@@ -109,8 +109,8 @@ def test_the_arithmetic_is_part_of_the_time() -> None:
     assert watch.time_s == pytest.approx(0.002)
 
 
-class LateWatch(Watch):
-    """Its waits end late."""
+class OversleepingClock(FakeClock):
+    """A fake clock that oversleeps each wait by `late_s`."""
 
     late_s = 0.0005
 
@@ -119,13 +119,13 @@ class LateWatch(Watch):
             self.time_s = moment + self.late_s
 
 
-def walk(watch: Watch, walked: tuple[Op, ...], took_s: dict[Op, float]) -> list[float]:
-    """The moments at which ops return that keep the host busy for so long."""
+def run_ops(watch: FakeClock, walked: tuple[Op, ...], took_s: dict[Op, float]) -> list[float]:
+    """Run the ops, each keeping the host busy for `took_s`, and return their end times in ms."""
 
     def handler(action: Action) -> None:
         watch.time_s += took_s.get(action.op, 0.0)
 
-    handlers, times = EmulatedDevice(PACE, watch).wrap(dict.fromkeys(walked, handler)), []
+    handlers, times = EmulatedDevice(DURATIONS_S, watch).wrap(dict.fromkeys(walked, handler)), []
     for op in walked:
         handlers[op](Action(op, 0))
         times.append(round(watch.time_s * 1e3, 6))
@@ -134,19 +134,19 @@ def walk(watch: Watch, walked: tuple[Op, ...], took_s: dict[Op, float]) -> list[
 
 def test_late_sleeps_and_updates_are_made_up_for_by_the_next_op() -> None:
     step = (Op.FORWARD, Op.BACKWARD, Op.UPDATE)
-    times = walk(LateWatch(), step * 100, {Op.FORWARD: 0.0001, Op.BACKWARD: 0.0002, Op.UPDATE: 0.0003})
+    times = run_ops(OversleepingClock(), step * 100, {Op.FORWARD: 0.0001, Op.BACKWARD: 0.0002, Op.UPDATE: 0.0003})
     assert times[:6] == [2.5, 5.5, 5.8, 7.5, 10.5, 10.8]
     assert times[-2] == 500.5, "100 steps of 5 ms, the last of which ended late"
 
 
-def test_arithmetic_that_lasts_longer_takes_its_time() -> None:
+def test_real_compute_can_exceed_the_emulated_time() -> None:
     steps = (Op.FORWARD, Op.BACKWARD) * 10
-    assert walk(Watch(), steps, {Op.FORWARD: 0.009})[-1] == pytest.approx(90, abs=10)
+    assert run_ops(FakeClock(), steps, {Op.FORWARD: 0.009})[-1] == pytest.approx(90, abs=10)
 
 
-def test_a_slow_device_is_slow_however_late_its_host_is() -> None:
-    watch = LateWatch()
-    device = EmulatedDevice(PACE, watch)
+def test_slowdown_factor_is_exact_despite_oversleeping() -> None:
+    watch = OversleepingClock()
+    device = EmulatedDevice(DURATIONS_S, watch)
     straggler = make_straggler(
         parse_profile("slow:factor=2"), Place(0, 0, "w0"), seed=0, device=torch.device("cpu"), clock=device
     )
@@ -158,22 +158,22 @@ def test_a_slow_device_is_slow_however_late_its_host_is() -> None:
     assert watch.time_s == pytest.approx(1.0005), "100 steps of 10 ms, the last of which was noticed late"
 
 
-def test_loading_is_hidden_and_mixing_is_not() -> None:
+def test_loading_overlaps_device_time_but_mixing_does_not() -> None:
     ops = (Op.FORWARD, Op.BACKWARD, Op.UPDATE, Op.MIX, Op.LOAD, Op.FORWARD)
     took = {Op.UPDATE: 0.0002, Op.MIX: 0.0004, Op.LOAD: 0.001}
-    assert walk(LateWatch(), ops, took) == [2.5, 5.5, 5.7, 6.1, 7.1, 7.9]
+    assert run_ops(OversleepingClock(), ops, took) == [2.5, 5.5, 5.7, 6.1, 7.1, 7.9]
 
 
-def test_a_device_that_waited_for_others_has_nothing_to_make_up_for() -> None:
+def test_time_spent_waiting_for_peers_is_not_made_up() -> None:
     ops = (Op.FORWARD, Op.RECV_GRADIENT, Op.BACKWARD)
-    assert walk(LateWatch(), ops, {Op.RECV_GRADIENT: 0.0003}) == [2.5, 2.8, 6.3]
-    assert walk(LateWatch(), ops, {Op.RECV_GRADIENT: 0.01}) == [2.5, 12.5, 16.0]
+    assert run_ops(OversleepingClock(), ops, {Op.RECV_GRADIENT: 0.0003}) == [2.5, 2.8, 6.3]
+    assert run_ops(OversleepingClock(), ops, {Op.RECV_GRADIENT: 0.01}) == [2.5, 12.5, 16.0]
 
 
-def test_a_host_that_was_stopped_is_not_made_up_for() -> None:
-    watch = LateWatch()
+def test_at_most_10_ms_of_a_host_stall_are_made_up() -> None:
+    watch = OversleepingClock()
     watch.late_s = 3.0
-    assert walk(watch, (Op.FORWARD,) * 7, {}) == [3002] * 6 + [6004], "10 ms of it are"
+    assert run_ops(watch, (Op.FORWARD,) * 7, {}) == [3002] * 6 + [6004], "10 ms of it are"
 
 
 def test_the_gradient_is_that_of_the_summed_squares() -> None:
@@ -195,7 +195,7 @@ def test_weights_are_as_large_as_asked(megabytes: float) -> None:
     assert sum(parameter.nbytes for parameter in module.parameters()) == megabytes * 1e6
 
 
-def test_a_model_travels_to_other_processes_and_is_cut_one_block_a_stage() -> None:
+def test_model_pickles_and_is_partitioned_one_block_per_stage() -> None:
     model = pickle.loads(pickle.dumps(emulated_model(4, Emulation(1, 2, 0.01))))
     assert not needs_profile(model, None, (1, 1, 1, 1))
     assert choose_partition(model, None, (1, 1, 1, 1)) == (1, 1, 1, 1)
@@ -212,7 +212,7 @@ def test_pipelined_equals_unsplit(schedule: str, microbatches: int) -> None:
 
 
 @pytest.mark.parametrize("options", [StageOptions(recompute=True), StageOptions(amp=torch.bfloat16)])
-def test_options_of_a_stage_work(options: StageOptions) -> None:
+def test_recompute_and_amp_work(options: StageOptions) -> None:
     executors, state = run_threads(emulated_job(2, "pipedream", options=options), local_transports(2, timeout_s=60))
     assert len(executors) == 2 and all(tensor.isfinite().all() for tensor in state.values())
 
@@ -238,7 +238,7 @@ def test_the_loss_of_a_whole_run_falls(tmp_path: Path, task: str) -> None:
     assert len(curve) == 30 and curve[-1] < 0.5 * curve[0]
 
 
-def test_an_epoch_has_a_hundred_updates_unless_told() -> None:
+def test_epoch_has_100_updates_by_default() -> None:
     settings = Settings(emulate="2,3", batch_size=4, accumulate=2)
     assert make_emulated(settings, stages=2, pipelines=4).train.size == 4 * 4 * 2 * 100
     settings = Settings(emulate="2,3", batch_size=4, optimizer="lbsgd", macrobatch_size=40)

@@ -1,4 +1,4 @@
-"""Simulated stragglers: profiles are laws about seconds, waiting is done on a made-up clock."""
+"""Simulated stragglers and throttled links (--hetero): parsing, delays and bandwidth limits, on fake clocks."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def pauses(text: str, where: Place, *, seed: int = 0, count: int = 2000) -> list
 # --- pauses
 
 
-def test_a_number_is_the_references_profile() -> None:
+def test_bare_number_is_sdpipes_random_pause_profile() -> None:
     assert pauses("0.3", HERE) == pauses("random:probability=0.1,seconds=0.3", HERE)
     drawn = pauses("0.3", HERE)
     assert set(drawn) == {0.0, 0.3}
@@ -68,7 +68,7 @@ def test_pauses_depend_on_seed_place_and_op_and_on_nothing_else() -> None:
     assert forwards != backwards
 
 
-def test_two_rules_draw_by_themselves_and_add_up() -> None:
+def test_two_rules_draw_independently_and_add_up() -> None:
     one, two = pauses("0.1", HERE), pauses("0.1+0.1", HERE)
     assert set(two) == {0.0, 0.1, 0.2}
     assert all(both >= alone for both, alone in zip(two, one, strict=True))
@@ -86,7 +86,7 @@ def test_a_slow_pipeline_lasts_factor_times_as_long() -> None:
     assert stretch("slow:pipeline=3,factor=5", Place(2, 1, "w0")) == 0.0
 
 
-def test_whatever_is_named_must_fit_and_factors_multiply() -> None:
+def test_all_selectors_must_match_and_factors_multiply() -> None:
     both = "slow:pipeline=1,stage=0,factor=2+slow:host=w1,factor=3"
     factors = {place: 1 + stretch(both, place) for place in PLACES}
     assert {place: factor for place, factor in factors.items() if factor > 1} == {PLACES[2]: 6.0, PLACES[3]: 3.0}
@@ -122,19 +122,19 @@ def test_a_link_is_limited_in_both_directions_and_the_least_bandwidth_holds() ->
     assert profile("slow:factor=2").edges(row) == {}
 
 
-def test_the_link_of_a_host_is_where_its_tensors_leave_it() -> None:
+def test_host_link_limit_applies_to_edges_that_leave_the_host() -> None:
     row = [Place(0, 0, "w0"), Place(0, 1, "w1"), Place(0, 2, "w1")]
     assert set(profile("link:host=w1,bandwidth=1e9").edges(row)) == {(0, 1), (1, 0), (0, 2), (2, 0)}
 
 
-def test_rates_are_read_as_people_write_them() -> None:
+def test_bandwidth_units_are_parsed() -> None:
     assert bytes_per_second("12.3GB") == 12.3e9 and bytes_per_second(" 10 Gbit/s ") == 1.25e9
 
 
-# --- files and mistakes
+# --- files and usage errors
 
 
-def test_a_file_is_a_list_of_the_same() -> None:
+def test_profile_file_is_a_list_of_rules() -> None:
     text = (
         "- 0.2\n- slow:stage=1,factor=2\n- window: {host: w1, factor: 3, start: 30, stop: 90}\n- trace: {file: t.csv}\n"
     )
@@ -145,7 +145,7 @@ def test_a_file_is_a_list_of_the_same() -> None:
 
 
 @pytest.mark.parametrize("file", sorted((ROOT / "config" / "hetero").glob("*.yml")), ids=lambda path: path.name)
-def test_the_examples_are_good_for_two_by_four(file: Path) -> None:
+def test_example_profiles_fit_two_stages_by_four_pipelines(file: Path) -> None:
     check_places(read_profile(str(file)), PLACES)
 
 
@@ -172,7 +172,7 @@ def test_the_examples_are_good_for_two_by_four(file: Path) -> None:
         ("0.1+", "--hetero : neither seconds"),
     ],
 )
-def test_a_mistake_is_told_in_one_line_when_settings_are_built(text: str, expected: str) -> None:
+def test_invalid_profile_is_a_one_line_error(text: str, expected: str) -> None:
     with pytest.raises(UserError) as raised:
         Settings(hetero=text)
     assert expected in str(raised.value) and "\n" not in str(raised.value)
@@ -191,7 +191,7 @@ def test_settings_read_no_files() -> None:
         ("- [", "p.yml: not YAML"),
     ],
 )
-def test_a_mistake_in_a_file_is_told_with_its_place(text: str, expected: str) -> None:
+def test_profile_file_error_names_the_entry(text: str, expected: str) -> None:
     with pytest.raises(UserError, match=expected):
         profile("p.yml", p_yml=text)
 
@@ -208,7 +208,7 @@ def test_a_mistake_in_a_file_is_told_with_its_place(text: str, expected: str) ->
         ("time_s,worker=1\n0,1", "column 'worker=1'; call it speed"),
     ],
 )
-def test_a_mistake_in_a_trace_is_told_with_its_line(text: str, expected: str) -> None:
+def test_trace_file_error_names_the_line(text: str, expected: str) -> None:
     with pytest.raises(UserError, match=expected):
         parse_trace(text, file="a.csv", selector=Selector(text="trace:a.csv"))
 
@@ -219,7 +219,7 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["slow:pipeline=4,factor=2", "slow:host=w9,factor=2", "link:stage=2,bandwidth=1e6"])
-def test_a_rule_that_concerns_nothing_is_refused(text: str) -> None:
+def test_rule_that_selects_nothing_is_rejected(text: str) -> None:
     with pytest.raises(UserError, match=r"selects nothing in this layout, which has pipelines 0 to 3, stages 0 to 1"):
         check_places(profile(text), PLACES)
 
@@ -230,12 +230,12 @@ def test_a_host_that_holds_a_whole_pipeline_has_no_link_to_limit() -> None:
     check_places(profile("slow:host=w1,factor=2+link:bandwidth=1e6+0.1"), PLACES)
 
 
-# --- at work
+# --- stragglers
 
 
 @dataclass
-class Watch:
-    """A clock that goes on only when somebody waits or works, and says what happened when."""
+class FakeClock:
+    """A fake clock that advances on waits and work, and records them in order."""
 
     time_s: float = 100.0
     said: list[str] = field(default_factory=list)
@@ -258,13 +258,13 @@ class Watch:
         return lambda: self.said.append(what)
 
 
-def handlers_of(watch: Watch, text: str, **options: Any) -> Handlers:
+def handlers_of(watch: FakeClock, text: str, **options: Any) -> Handlers:
     straggler = Straggler(profile(text), HERE, seed=0, clock=watch, **options)
     work = {op: watch.work(2.0) for op in (Op.FORWARD, Op.BACKWARD, Op.SEND_ACTIVATION, Op.UPDATE)}
     return slowed(work, straggler)
 
 
-def test_every_stage_of_a_worker_pauses_by_its_own_chance() -> None:
+def test_stages_of_one_worker_draw_pauses_independently() -> None:
     made, seed = profile("random:probability=0.5,seconds=1"), 3
     first, second = (
         [made.pause_before(HERE, Action(Op.FORWARD, m, stage), seed) for m in range(64)] for stage in (0, 2)
@@ -273,21 +273,21 @@ def test_every_stage_of_a_worker_pauses_by_its_own_chance() -> None:
 
 
 def test_forwards_and_backwards_are_slowed_and_nothing_else() -> None:
-    watch = Watch()
+    watch = FakeClock()
     handlers = handlers_of(watch, "slow:factor=2.5+random:probability=1,seconds=7")
     for op in (Op.FORWARD, Op.SEND_ACTIVATION, Op.BACKWARD, Op.UPDATE):
         handlers[op](Action(op, 4))
     assert watch.said == ["wait 7", "F4", "wait 3", "SA4", "wait 7", "B4", "wait 3", "U4"]
 
 
-def test_what_an_op_waits_for_weights_does_not_take_a_slow_worker_longer() -> None:
-    watch = Watch()
+def test_time_spent_waiting_for_weights_is_not_stretched() -> None:
+    watch = FakeClock()
     handlers_of(watch, "slow:factor=3", waited=lambda: 1.5)[Op.FORWARD](Action(Op.FORWARD, 0))
     assert watch.said == ["F0", "wait 1"]
 
 
 def test_times_count_from_the_first_op() -> None:
-    watch = Watch()
+    watch = FakeClock()
     handlers = handlers_of(watch, "window:factor=2,start=3,stop=5")
     for microbatch in range(4):  # they begin at 0, 2, 4 and, the third one slowed, 8
         handlers[Op.FORWARD](Action(Op.FORWARD, microbatch))
@@ -295,7 +295,7 @@ def test_times_count_from_the_first_op() -> None:
 
 
 def test_a_straggler_waits_for_its_device_before_a_pause() -> None:
-    watch = Watch()
+    watch = FakeClock()
     options = {"synchronize": watch.say("settle")}
     handlers_of(watch, "random:probability=1,seconds=7", **options)[Op.FORWARD](Action(Op.FORWARD, 0))
     assert watch.said == ["settle", "wait 7", "F0"]
@@ -304,13 +304,13 @@ def test_a_straggler_waits_for_its_device_before_a_pause() -> None:
     assert watch.said == ["settle", "F1", "settle", "wait 2"]
 
 
-def test_a_worker_that_the_profile_leaves_alone_has_no_straggler() -> None:
+def test_unaffected_worker_gets_no_straggler() -> None:
     made, cpu = profile("slow:pipeline=3,factor=2+link:bandwidth=1e6"), torch.device("cpu")
     assert make_straggler(made, HERE, seed=0, device=cpu) is None
     assert make_straggler(made, Place(3, 0, "w0"), seed=0, device=cpu) is not None
 
 
-def test_an_exact_clock_is_never_early_and_hardly_late() -> None:
+def test_spin_clock_is_never_early_and_barely_late() -> None:
     clock, late = SpinClock(), []
     for _ in range(20):
         moment = clock.now() + 0.002
@@ -318,13 +318,13 @@ def test_an_exact_clock_is_never_early_and_hardly_late() -> None:
         late.append(clock.now() - moment)
     assert min(late) >= 0
     assert min(late) < 0.002, "a busy machine may be late most of the time"
-    clock.wait_until(moment)  # past: at once
+    clock.wait_until(moment)  # a time in the past returns immediately
 
 
 def test_slowing_down_changes_nothing_but_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
     job = Job(model=small_mlp(), counts=(4, 4), schedule="1f1b", microbatches=2)
     _, plain = run_threads(job, local_transports(2, timeout_s=60))
-    watch = Watch()
+    watch = FakeClock()
     straggler = Straggler(profile("random:probability=0.5,seconds=1+slow:factor=3"), HERE, seed=0, clock=watch)
     monkeypatch.setattr(pipes, "Executor", partial(Executor, wrap=partial(slowed, straggler=straggler)))
     _, slow = run_threads(job, local_transports(2, timeout_s=60))
@@ -332,11 +332,11 @@ def test_slowing_down_changes_nothing_but_the_time(monkeypatch: pytest.MonkeyPat
     assert plain.keys() == slow.keys() and all(torch.equal(plain[name], slow[name]) for name in plain)
 
 
-# --- links at work
+# --- throttled transport
 
 
-class Air:
-    """A clock in nanoseconds whose waits are written down; work on it is done by `passes`."""
+class FakeLinkClock:
+    """A fake nanosecond clock that records its waits; `passes` simulates work."""
 
     def __init__(self) -> None:
         self.time_ns = 5_000_000_000
@@ -353,7 +353,7 @@ class Air:
         self.time_ns += round(seconds * 1e9)
 
 
-def limited_pair(limits: dict[tuple[int, int], float], air: Air) -> list[ThrottledTransport]:
+def limited_pair(limits: dict[tuple[int, int], float], air: FakeLinkClock) -> list[ThrottledTransport]:
     return [
         ThrottledTransport(inner, stage=stage, limits=limits, now_ns=air.now_ns, wait=air.wait)
         for stage, inner in enumerate(local_transports(2, timeout_s=10))
@@ -363,8 +363,8 @@ def limited_pair(limits: dict[tuple[int, int], float], air: Air) -> list[Throttl
 KILOBYTE = (torch.arange(250, dtype=torch.float32),)  # 1000 bytes
 
 
-def test_messages_leave_one_after_another_while_the_sender_goes_on() -> None:
-    air = Air()
+def test_messages_queue_on_the_link_without_blocking_the_sender() -> None:
+    air = FakeLinkClock()
     first, second = limited_pair({(0, 1): 1e3}, air)
     for microbatch in range(3):
         first.send(1, "A", microbatch, KILOBYTE)
@@ -380,14 +380,14 @@ def test_messages_leave_one_after_another_while_the_sender_goes_on() -> None:
 
 
 def test_the_other_direction_and_other_links_are_free() -> None:
-    air = Air()
+    air = FakeLinkClock()
     first, second = limited_pair({(0, 1): 1e3}, air)
     second.send(0, "G", 0, KILOBYTE)
     assert len(first.recv(1, "G", 0)) == 1 and air.waited == []
 
 
-def test_all_channels_of_a_link_share_it_and_an_idle_link_saves_nothing_up() -> None:
-    air = Air()
+def test_channels_share_a_link_and_idle_time_earns_no_credit() -> None:
+    air = FakeLinkClock()
     first, second = limited_pair({(0, 1): 1e3}, air)
     air.passes(60)
     first.send(1, "A", 0, KILOBYTE)
@@ -399,7 +399,7 @@ def test_all_channels_of_a_link_share_it_and_an_idle_link_saves_nothing_up() -> 
 
 
 def test_flush_waits_until_the_link_is_free() -> None:
-    air = Air()
+    air = FakeLinkClock()
     first, _ = limited_pair({(0, 1): 1e3}, air)
     first.flush()
     first.send(1, "A", 0, KILOBYTE)
@@ -410,7 +410,7 @@ def test_flush_waits_until_the_link_is_free() -> None:
 
 
 def test_a_validation_is_not_slowed() -> None:
-    air = Air()
+    air = FakeLinkClock()
     first, second = limited_pair({(0, 1): 1e3}, air)
     first.limited = second.limited = False
     first.send(1, "A", 0, KILOBYTE)
@@ -419,8 +419,8 @@ def test_a_validation_is_not_slowed() -> None:
     assert air.waited == []
 
 
-def test_a_clock_that_is_an_hour_ahead_delays_no_longer_than_the_way() -> None:
-    air, ahead = Air(), Air()
+def test_clock_skew_delays_a_message_by_at_most_its_transfer_time() -> None:
+    air, ahead = FakeLinkClock(), FakeLinkClock()
     ahead.passes(3600)
     ends = local_transports(2, timeout_s=10)
     first, second = (
@@ -449,7 +449,7 @@ JOBS = {
 
 
 @pytest.mark.parametrize("job", JOBS.values(), ids=JOBS)
-def test_training_over_a_throttled_link_is_training(job: Job) -> None:
+def test_throttling_does_not_change_the_weights(job: Job) -> None:
     def transports() -> list[LocalTransport]:
         return local_transports(2, laps=job.stages_per_worker, timeout_s=60)
 

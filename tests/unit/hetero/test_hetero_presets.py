@@ -1,4 +1,4 @@
-"""Profiles that --hetero finds by name: what they do to a layout, on a clock that is told."""
+"""The named --hetero presets: their effect on a layout over simulated time."""
 
 from __future__ import annotations
 
@@ -38,24 +38,24 @@ def place(pipeline: int, stage: int = 0) -> Place:
 
 
 def factors(profile: Slowdowns, pipeline: int, *, hours: int) -> list[float]:
-    """Every ten seconds."""
+    """Sample a pipeline's slowdown factor every ten seconds."""
     return [profile.factor(place(pipeline), at_s) for at_s in range(0, hours * 3600, 10)]
 
 
-def test_the_names_are_those_of_files() -> None:
+def test_preset_names_match_the_config_files() -> None:
     files = {path.stem for path in (ROOT / "config" / "hetero").glob("*.yml")}
     assert set(PROFILES) == files
     for name in PROFILES:
         assert Settings(hetero=f"{name}:scale=60").hetero and shipped(name) != Slowdowns()
 
 
-def test_they_are_found_from_any_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_presets_are_found_from_any_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert read_profile("gc").pauses
 
 
 @pytest.mark.parametrize("text", ["gc:pace=3", "gc:scale=0", "gc:scale=fast", "gc:scale=inf"])
-def test_a_scale_that_is_none_is_told_when_settings_are_built(text: str) -> None:
+def test_invalid_scale_is_rejected(text: str) -> None:
     with pytest.raises(UserError, match=f"--hetero {text}: expected NAME, or NAME:scale=60"):
         Settings(hetero=text)
 
@@ -67,7 +67,7 @@ def test_the_last_stage_is_the_heavy_one_whatever_the_layout() -> None:
         assert set(slowed) == {max(where.stage for where in places)}
 
 
-def test_garbage_is_collected_every_50_to_100_micro_batches_and_by_each_worker_at_another_time() -> None:
+def test_gc_pauses_every_50_to_100_microbatches_independently_per_worker() -> None:
     profile = shipped("gc")
 
     def pauses(where: Place) -> dict[int, float]:
@@ -81,7 +81,7 @@ def test_garbage_is_collected_every_50_to_100_micro_batches_and_by_each_worker_a
     assert not profile.pause_before(place(0), Action(Op.BACKWARD, next(iter(here))), 0)
 
 
-def test_one_sequence_in_twenty_is_a_third_longer_than_the_mean_for_all_stages_of_its_pipeline() -> None:
+def test_sequence_lengths_have_p95_a_third_above_the_mean_and_are_shared_by_stages() -> None:
     profile = shipped("sequences")
     lengths = [profile.length(place(1), n) for n in range(20_000)]
     assert sorted(lengths)[19_000] / mean(lengths) == pytest.approx(1.34, abs=0.03) and min(lengths) == 1.0
@@ -90,7 +90,7 @@ def test_one_sequence_in_twenty_is_a_third_longer_than_the_mean_for_all_stages_o
     assert profile.stretch(place(1), 2.0, 2.0, microbatch=7) == pytest.approx(2.0 * (lengths[7] - 1))
 
 
-def test_a_scale_shows_the_same_in_less_time() -> None:
+def test_scale_compresses_time() -> None:
     day, minutes = shipped("neighbours"), shipped("neighbours:scale=60")
     for pipeline in range(4):
         for at_s in range(0, 24 * 3600, 97):
@@ -98,7 +98,7 @@ def test_a_scale_shows_the_same_in_less_time() -> None:
     assert shipped("bad_worker:scale=60").factor(place(3), 11.0) == 3.04 != shipped("bad_worker").factor(place(3), 11.0)
 
 
-def test_neighbours_leave_most_pipelines_alone_most_of_the_time_and_are_others_with_another_seed() -> None:
+def test_noisy_neighbours_are_mostly_absent_and_depend_on_the_seed() -> None:
     found = [factors(shipped("neighbours"), pipeline, hours=48) for pipeline in range(4)]
     alone = mean(factor == 1.0 for each in found for factor in each)
     assert 0.5 < alone < 0.95 and max(map(max, found)) > 2.2 and found[0] != found[1]
@@ -114,7 +114,7 @@ def test_a_link_flaps_for_a_twentieth_of_the_time() -> None:
 
 
 @pytest.mark.parametrize("name", ["bad_worker", "neighbours", "spot", "flapping"])
-def test_a_profile_knows_when_it_begins(name: str) -> None:
+def test_first_s_is_the_time_of_the_first_slowdown(name: str) -> None:
     profile = shipped(name)
     first_s = profile.first_s(PLACES)
 
@@ -136,7 +136,7 @@ def test_spot_instances_stay_for_hours_and_are_away_for_minutes_but_the_first_st
     assert all(180 <= life.away_s <= 600 for life in lives[1:] if life)
 
 
-def test_a_lease_ends_the_process_while_it_trains_and_makes_the_next_one_wait() -> None:
+def test_preemption_ends_a_training_process_and_delays_its_restart() -> None:
     profile, waits, ended = shipped("spot:scale=1000000"), list[float](), Event()
     lease = PreemptibleMachine(profile, place(1), {"HETURUN_INCARNATION": "2"}, end=ended.set, wait=waits.append)
     lease.come_back()
@@ -152,15 +152,15 @@ def test_a_lease_ends_the_process_while_it_trains_and_makes_the_next_one_wait() 
         PreemptibleMachine(profile, place(0), {}, threads=True)
 
 
-def test_all_stands_for_every_synchroniser_and_every_profile() -> None:
-    contenders = {each.label: each.options for each in parse_variants(["all"], ["--momentum", "0.5"])}
-    assert list(contenders) == list(SYNCHRONISERS)
-    assert contenders["relaysum"] == ("--sync", "relaysum", "--topology", "chain")
-    assert contenders["signum"] == ("--sync", "signum")  # the command has a momentum
+def test_all_expands_to_every_synchroniser_and_every_preset() -> None:
+    variants = {each.label: each.options for each in parse_variants(["all"], ["--momentum", "0.5"])}
+    assert list(variants) == list(SYNCHRONISERS)
+    assert variants["relaysum"] == ("--sync", "relaysum", "--topology", "chain")
+    assert variants["signum"] == ("--sync", "signum")  # the command has a momentum
     assert expand_heteros(["slow:factor=2", "all"]) == ["slow:factor=2", "0", *PROFILES]
 
 
-def test_all_leaves_out_what_this_job_cannot_have(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_skips_presets_that_do_not_apply_to_the_job(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     def profiles(placement: str, *more: str) -> set[str]:
         command = ["--", "python3", str(ROOT / "train_resnet.py"), "--placement", placement]
         options = ["-w", "4", "--run", "preduce", "--hetero", "all", "--dry-run", "--out", str(tmp_path), *more]
@@ -168,7 +168,7 @@ def test_all_leaves_out_what_this_job_cannot_have(tmp_path: Path, capsys: pytest
         words = capsys.readouterr().out.split()
         return {words[place + 1] for place, word in enumerate(words) if word == "--hetero"}
 
-    here = {*PROFILES} - {"busy_host"}  # that is w1
+    here = {*PROFILES} - {"busy_host"}  # it selects host w1
     assert profiles("2x2") == here
     assert profiles("1x4") == here - {"flapping"}  # it slows links between stages
     assert profiles("2x2", "--launcher", "threads") == here - {"spot"}  # it ends processes
@@ -176,7 +176,7 @@ def test_all_leaves_out_what_this_job_cannot_have(tmp_path: Path, capsys: pytest
 
 @pytest.mark.integration
 @thorough
-def test_a_job_on_spot_instances_loses_pipelines_takes_them_back_and_ends_well(tmp_path: Path) -> None:
+def test_job_on_spot_instances_restarts_lost_pipelines_and_succeeds(tmp_path: Path) -> None:
     emulated = ("--placement", "1x3", "--preduce", "--pipeline", "dp", "--emulate", "5,10", "--dataset", "synthetic")
     files = ("--out", f"{tmp_path}/out", "--runs", f"{tmp_path}/runs")
     training = ("train_resnet.py", *emulated, *files, "--batch-size", "8", "--max-steps", "600")

@@ -1,4 +1,4 @@
-"""Subcommands: the first word finds them in a table, and everything else runs as it always did."""
+"""Subcommand dispatch: the first argument is looked up in a registry, and anything else means `run`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ def toy(words: Sequence[str]) -> int:
     return 7
 
 
-def test_a_subcommand_is_one_line(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_one_registry_entry_adds_a_subcommand(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.setitem(COMMANDS, "tinker", RegistryEntry(home=f"{__name__}:toy", help="does next to nothing"))
     assert main(["tinker", "-w", "3"]) == 7
     assert capsys.readouterr().out == "toy -w 3\n"
@@ -39,8 +41,8 @@ def test_a_subcommand_is_one_line(monkeypatch: pytest.MonkeyPatch, capsys: pytes
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("end", "status"), [(KeyboardInterrupt, 130), (BrokenPipeError, 141)])
-def test_who_is_interrupted_or_no_longer_read_ends_as_a_shell_has_it(end: type[BaseException], status: int) -> None:
-    """In a process of its own: what is printed from there on leads nowhere."""
+def test_interrupt_and_broken_pipe_exit_with_shell_statuses(end: type[BaseException], status: int) -> None:
+    """Runs in a subprocess, because later output of the process is discarded."""
     code = (
         "import sys; from heturun import __main__ as m\n"
         f"def end(words): raise {end.__name__}\n"
@@ -51,7 +53,7 @@ def test_who_is_interrupted_or_no_longer_read_ends_as_a_shell_has_it(end: type[B
     assert (done.returncode, done.stderr) == (status, "")
 
 
-def test_run_may_be_said(capsys: pytest.CaptureFixture[str]) -> None:
+def test_run_subcommand_is_optional(capsys: pytest.CaptureFixture[str]) -> None:
     shown = []
     for words in (["-w", "2", "--dry-run", "true"], ["run", "-w", "2", "--dry-run", "true"]):
         assert main(words) == 0
@@ -60,7 +62,7 @@ def test_run_may_be_said(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.integration
-def test_a_program_that_is_called_like_a_subcommand_can_be_started(tmp_path: Path) -> None:
+def test_program_named_like_a_subcommand_can_be_started(tmp_path: Path) -> None:
     (tmp_path / "run").write_text(f"#!{sys.executable}\nimport sys\nprint('mine', sys.argv[1:])\n")
     (tmp_path / "run").chmod(0o755)
     for words in (["./run", "a"], ["--", "./run", "a"], ["--", "run", "a"]):
@@ -72,7 +74,7 @@ def test_a_program_that_is_called_like_a_subcommand_can_be_started(tmp_path: Pat
 
 @pytest.mark.integration
 def test_help_is_instant() -> None:
-    """It loads neither torch nor what starts jobs."""
+    """--help imports neither torch nor the launcher's dependencies."""
     code = "import sys; sys.argv = ['heturun', '--help']\nfrom heturun.__main__ import main\n"
     code += (
         "try: main()\nexcept SystemExit: print([m for m in ('torch', 'zmq', 'yaml', 'asyncio') if m in sys.modules])"

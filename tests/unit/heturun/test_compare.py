@@ -1,4 +1,4 @@
-"""Comparisons as values: what a --run stands for, which trial is next, what logs tell, what the table says."""
+"""The pure parts of `heturun compare`: variants, trial order, metrics from logs, and the result table."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ A, B = Variant("a", ()), Variant("b", ("--sync", "preduce"))
 SLOW = "slow:pipeline=1,factor=5"
 
 
-# --- what runs
+# --- variants
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ SLOW = "slow:pipeline=1,factor=5"
         ("adpsgd:partition=4,4,adam-betas=0.9,0.99", "--sync adpsgd --partition 4,4 --adam-betas 0.9,0.99"),
     ],
 )
-def test_a_run_is_a_synchroniser_with_its_options(text: str, options: str) -> None:
+def test_variant_is_a_synchroniser_with_options(text: str, options: str) -> None:
     assert parse_variant(text) == Variant(text, tuple(options.split()))
 
 
@@ -59,7 +59,7 @@ def test_any_flags_may_have_a_label() -> None:
         ("a: --data 'my", "No closing quotation"),
     ],
 )
-def test_a_run_that_means_nothing_is_refused(text: str, said: str) -> None:
+def test_invalid_variant_is_rejected(text: str, said: str) -> None:
     with pytest.raises(UserError, match=said) as refused:
         parse_variant(text)
     assert "\n" not in str(refused.value)
@@ -78,35 +78,35 @@ def test_a_run_that_means_nothing_is_refused(text: str, said: str) -> None:
         (["allreduce", "allreduce"], [], "", "given twice"),
     ],
 )
-def test_an_option_is_given_by_one_side_only(runs: list[str], heteros: list[str], command: str, said: str) -> None:
+def test_option_given_in_two_places_is_rejected(runs: list[str], heteros: list[str], command: str, said: str) -> None:
     with pytest.raises(UserError) as refused:
         check_variants([parse_variant(run) for run in runs], heteros, ["train.py", *command.split()])
     assert said in str(refused.value) and "\n" not in str(refused.value)
 
 
-def test_options_that_differ_may_stand_on_both_sides() -> None:
+def test_variants_and_command_may_set_different_options() -> None:
     variants = [parse_variant("hetpipe:staleness=1"), parse_variant("plain: --amp bf16")]
     check_variants(variants, [SLOW], ["train.py", "--pipeline", "pipedream", "--batch-size", "8"])
 
 
-# --- in which order
+# --- trial order
 
 
-def picture(trials: Sequence[Trial]) -> str:
+def describe(trials: Sequence[Trial]) -> str:
     return " ".join(f"{trial.variant.label}{trial.hetero}{trial.round}" for trial in trials)
 
 
-def test_all_take_turns_in_every_round() -> None:
-    assert picture(plan_trials([A, B], ["-", "+"], 2)) == "a-1 b-1 a+1 b+1 a-2 b-2 a+2 b+2"
-    assert picture(plan_trials([A, B], [], 1)) == "a1 b1"
+def test_variants_alternate_within_each_round() -> None:
+    assert describe(plan_trials([A, B], ["-", "+"], 2)) == "a-1 b-1 a+1 b+1 a-2 b-2 a+2 b+2"
+    assert describe(plan_trials([A, B], [], 1)) == "a1 b1"
 
 
 def result(trial: Trial, speed: float = 1.0, *, why: str = "", **figures: Any) -> Result:
     return Result(trial=trial, figures=RunMetrics() if why else RunMetrics(samples_per_s=speed, **figures), why=why)
 
 
-def carried_out(trials: Sequence[Trial], comparison: Comparison, failing: str = "") -> tuple[str, Comparison]:
-    """What is tried, in order, until nothing is left."""
+def run_trials(trials: Sequence[Trial], comparison: Comparison, failing: str = "") -> tuple[str, Comparison]:
+    """Run all pending trials with fake results; return their order and the updated comparison."""
     failed: list[Trial] = []
     tried: list[Trial] = []
     while (trial := next_trial(trials, comparison, failed)) is not None:
@@ -114,17 +114,17 @@ def carried_out(trials: Sequence[Trial], comparison: Comparison, failing: str = 
         comparison = comparison.with_result(result(trial, why="no" if fails else ""))
         failed += [trial] if fails else []
         tried.append(trial)
-    return picture(tried), comparison
+    return describe(tried), comparison
 
 
-def test_an_interrupted_comparison_goes_on_and_may_grow() -> None:
-    first, done = carried_out(plan_trials([A, B], ["-"], 2), Comparison())
+def test_comparison_resumes_and_accepts_more_variants_and_rounds() -> None:
+    first, done = run_trials(plan_trials([A, B], ["-"], 2), Comparison())
     assert first == "a-1 b-1 a-2 b-2"
-    assert carried_out(plan_trials([A, B], ["-"], 2), done)[0] == ""
-    assert carried_out(plan_trials([A, Variant("c", ()), B], ["-"], 3), done)[0] == "c-1 c-2 a-3 c-3 b-3"
+    assert run_trials(plan_trials([A, B], ["-"], 2), done)[0] == ""
+    assert run_trials(plan_trials([A, Variant("c", ()), B], ["-"], 3), done)[0] == "c-1 c-2 a-3 c-3 b-3"
 
 
-def test_two_comparisons_do_not_write_over_each_other(tmp_path: Path) -> None:
+def test_output_directory_is_locked(tmp_path: Path) -> None:
     with lock_directory(tmp_path / "out"), pytest.raises(UserError, match="another heturun compare writes there"):
         lock_directory(tmp_path / "out").__enter__()
     with lock_directory(tmp_path / "out"):
@@ -132,28 +132,28 @@ def test_two_comparisons_do_not_write_over_each_other(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("words", [("--launcher", "threads"), ("--launcher=threads",)])
-def test_threads_share_their_memory_however_they_were_asked_for(words: tuple[str, ...]) -> None:
+def test_threads_launcher_is_detected_in_both_spellings(words: tuple[str, ...]) -> None:
     assert Comparison(launcher=("-w", "4", *words)).as_threads
     assert not Comparison(launcher=("-w", "4")).as_threads
 
 
-def test_what_fails_is_tried_once_and_again_at_the_next_start() -> None:
+def test_failed_variant_is_retried_only_on_the_next_invocation() -> None:
     trials = plan_trials([A, B], ["-", "+"], 2)
-    tried, done = carried_out(trials, Comparison(), failing="a")
+    tried, done = run_trials(trials, Comparison(), failing="a")
     assert tried == "a-1 b-1 a+1 b+1 b-2 b+2"
     assert [each.why for each in done.results if each.trial.variant == A] == ["no", "no"]
-    assert carried_out(trials, done)[0] == "a-1 a+1 a-2 a+2"
-    assert aggregate_results(carried_out(trials, done)[1].results)[0].label == "a", "it keeps its place"
+    assert run_trials(trials, done)[0] == "a-1 a+1 a-2 a+2"
+    assert aggregate_results(run_trials(trials, done)[1].results)[0].label == "a", "it keeps its place"
 
 
-def test_a_comparison_survives_its_file() -> None:
+def test_comparison_round_trips_through_json() -> None:
     done = Comparison(command=("x", "--y"), launcher=("-w", "4"), warmup=3, steps=9).with_result(
         result(Trial(B, SLOW, 2), curve=((0.5, 2.0), (1.0, 1.5)))
     )
     assert Comparison.from_values(json.loads(json.dumps(done.to_values()))) == done
 
 
-def test_another_comparison_does_not_go_on_with_this_one() -> None:
+def test_resume_rejects_a_different_comparison() -> None:
     begun = Comparison(command=("x",), warmup=3, steps=9).with_result(result(Trial(B, "", 1)))
     assert resume_comparison(begun, Comparison(command=("x",), warmup=3, steps=9), [A, B], where="d") is begun
     with pytest.raises(UserError, match="--out d has a comparison with another --steps"):
@@ -162,7 +162,7 @@ def test_another_comparison_does_not_go_on_with_this_one() -> None:
         resume_comparison(begun, Comparison(command=("x",), warmup=3, steps=9), [Variant("b", ())], where="d")
 
 
-def test_a_trial_is_a_heturun_that_leaves_everything_in_one_folder() -> None:
+def test_trial_command_writes_all_outputs_to_one_directory() -> None:
     asked = Comparison(command=("python3", "t.py"), launcher=("-w", "4"), warmup=20, steps=80)
     said = " ".join(asked.argv(Trial(B, SLOW, 1), "d"))
     assert said == (
@@ -172,8 +172,8 @@ def test_a_trial_is_a_heturun_that_leaves_everything_in_one_folder() -> None:
     assert "--hetero" not in asked.argv(Trial(B, "0", 1), "d")
 
 
-def test_a_run_that_ended_before_its_profile_began_is_told_from_others(tmp_path: Path) -> None:
-    """What the trainer prints is what a comparison finds, and keeps, and says on top."""
+def test_run_that_ended_before_its_slowdown_began_is_flagged(tmp_path: Path) -> None:
+    """The comparison finds the trainer's warning in the log, stores it, and shows it in its conclusions."""
     places = [Place(pipeline, 0, "w0") for pipeline in range(2)]
     with logged_lines() as said:
         for lasted_s in (9.0, 11.0):
@@ -190,11 +190,11 @@ def test_a_run_that_ended_before_its_profile_began_is_told_from_others(tmp_path:
         assert conclusions(aggregate_results(kept.results))[-1] == f"b: {idle}."
 
 
-# --- what logs tell
+# --- metrics from logs
 
 
 def window(update: int, *, seconds: float, steps: int, samples: float, loss: float | None = 1.0) -> dict[str, Any]:
-    """A line of --metrics about so many updates."""
+    """Build a --metrics record for a window of `steps` updates."""
     speeds = {"samples_per_s": samples / seconds, "step_s": seconds / steps}
     return {"event": "window", "update": update, "loss": loss, **speeds}
 
@@ -214,13 +214,13 @@ def test_the_speed_is_that_of_all_windows_after_the_warm_up() -> None:
     assert extract_metrics(events=WINDOWS, warmup=30).samples_per_s is None
 
 
-def test_what_a_crash_has_undone_counts_once() -> None:
+def test_updates_repeated_after_a_resume_count_once() -> None:
     """A resumed run writes the same updates again, into the same file."""
     again = [window(update, seconds=2.0, steps=20, samples=80) for update in (20, 40, 60, 80, 100, 80, 100, 120)]
     assert extract_metrics(events=again, warmup=0).step_s == pytest.approx(0.1)
 
 
-def test_losses_stand_at_the_time_of_training_that_was_needed() -> None:
+def test_loss_curve_uses_cumulative_training_time() -> None:
     curve = extract_metrics(events=WINDOWS, warmup=10).curve
     assert [at for at, _ in curve] == pytest.approx([50, 52, 58]) and [loss for _, loss in curve][:2] == [3.0, 2.0]
     assert math.isnan(curve[-1][1])
@@ -241,7 +241,7 @@ SUMMARY = {
 }
 
 
-def test_the_summary_tells_what_all_ranks_did() -> None:
+def test_summary_metrics_aggregate_all_ranks() -> None:
     figures = extract_metrics(summary=SUMMARY, warmup=1)
     assert (figures.bubble, figures.sent_bytes, figures.peak_bytes) == (0.25, 4e6, 2e9)
     assert extract_metrics(summary=SUMMARY, warmup=1, peaks=max).peak_bytes == 1.5e9, "threads share one memory"
@@ -249,12 +249,12 @@ def test_the_summary_tells_what_all_ranks_did() -> None:
     assert figures.curve == ((10.0, 4.0), (20.0, 3.0)) and figures.validation == 2.5
 
 
-def test_what_metrics_know_better_than_the_summary_is_theirs() -> None:
+def test_metrics_file_takes_precedence_over_the_summary() -> None:
     both = extract_metrics(summary=SUMMARY, events=WINDOWS, warmup=10)
     assert both.samples_per_s == pytest.approx(20.0) and both.bubble == 0.25 and len(both.curve) == 3
 
 
-def test_printed_lines_are_enough() -> None:
+def test_metrics_can_be_parsed_from_a_plain_log() -> None:
     log = """
 [w1/1/0] Epoch[0] Batch [20]\tSpeed: 1.00 samples/sec\taccuracy=0.1
 [w1/1/0] Epoch[0] Batch [40]\tSpeed: 60.00 samples/sec\taccuracy=0.2
@@ -269,7 +269,7 @@ def test_printed_lines_are_enough() -> None:
     assert extract_metrics(log="nothing of interest", warmup=1) == RunMetrics()
 
 
-# --- what the table says
+# --- the result table
 
 
 def test_the_loss_at_a_time_is_the_mean_of_the_last_tenth_until_then() -> None:
@@ -280,12 +280,12 @@ def test_the_loss_at_a_time_is_the_mean_of_the_last_tenth_until_then() -> None:
 
 
 def line(variant: Variant, number: int, speed: float, seconds: float, loss: float) -> Result:
-    """A run whose loss falls from 10 in a straight line."""
+    """Build a result whose loss falls linearly from 10 to `loss`."""
     curve = tuple((seconds * step / 100, 10 + (loss - 10) * step / 100) for step in range(1, 101))
     return result(Trial(variant, SLOW, number), speed, curve=curve)
 
 
-def test_a_ratio_is_taken_within_a_round_and_then_the_median() -> None:
+def test_speed_up_is_the_median_of_per_round_ratios() -> None:
     """The machine was ten times slower in the second round, for both."""
     runs = [line(A, 1, 100, 9, 1), line(B, 1, 200, 9, 1), line(A, 2, 10, 9, 1), line(B, 2, 20, 9, 1)]
     first, second = aggregate_results(runs)
@@ -293,7 +293,7 @@ def test_a_ratio_is_taken_within_a_round_and_then_the_median() -> None:
     assert second.figures.samples_per_s == 110 and second.speeds == (200, 20)
 
 
-def test_at_equal_time_a_slow_run_has_not_learnt_all_that_it_will() -> None:
+def test_equal_time_loss_is_taken_when_the_fastest_run_ends() -> None:
     slow, quick = aggregate_results([line(A, 1, 100, 50, 0.0), line(B, 1, 500, 10, 1.0)])
     assert slow.loss is not None and slow.loss < 1 and slow.equal_loss == pytest.approx(8.1, abs=0.2)
     assert quick.loss == quick.equal_loss, "it was the first to be through"

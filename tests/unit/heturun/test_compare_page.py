@@ -1,4 +1,4 @@
-"""The page of a comparison: it says what the table says, needs nothing but itself, and a browser shows it."""
+"""The HTML report of a comparison: it matches the table, is self-contained, and renders in a browser."""
 
 from __future__ import annotations
 
@@ -29,24 +29,24 @@ def comparison() -> Comparison:
 
 
 def text_of(html: str) -> str:
-    """What is read on a page."""
+    """Return the visible text of a page."""
     return re.sub(r"\s+", " ", re.sub(r"<style>.*?</style>|<[^>]*>", " ", html, flags=re.DOTALL))
 
 
-def test_the_page_says_what_the_table_says_and_needs_nothing_else(tmp_path: Path) -> None:
+def test_page_matches_the_table_and_is_self_contained(tmp_path: Path) -> None:
     page = write_report(tmp_path, {"": comparison()}).read_text()
-    said = text_of(page)
-    assert f"{SLOW}: b trains 5.00x as fast as a" in said
+    visible = text_of(page)
+    assert f"{SLOW}: b trains 5.00x as fast as a" in visible
     for words in ("95 (90 to 100)", "475 (450 to 500)", "status 1: MemoryError", "&lt;b&gt;odd&lt;/b&gt; &amp; $x_1$"):
-        assert words in said, words
-    assert "2 round(s) of 50 measured steps after 5 warm-up steps" in said and "--a &#x27;b c&#x27;" in said
+        assert words in visible, words
+    assert "2 round(s) of 50 measured steps after 5 warm-up steps" in visible and "--a &#x27;b c&#x27;" in visible
     assert not re.search(r"<script|<link|@import|https?:", page), "it asks for nothing from elsewhere"
     sources = re.findall(r'(?:src|srcset)="(.{22})', page)
     assert sources == ["data:image/png;base64,"] * 4, "speeds and losses, for light and for dark pages"
     assert "b | " in (tmp_path / "table.md").read_text()
 
 
-def test_pictures_have_every_run_in_its_colour_on_both_papers(tmp_path: Path) -> None:
+def test_charts_show_each_variant_in_its_colour_in_both_themes(tmp_path: Path) -> None:
     aggregates = aggregate_results(comparison().results)
     for theme in (LIGHT, DARK):
         for name, png in draw_charts(aggregates, theme).items():
@@ -69,8 +69,8 @@ def test_several_comparisons_share_a_page(tmp_path: Path) -> None:
     save_comparison(tmp_path / "a", comparison())
     again = read_comparison(tmp_path / "a")
     assert again == comparison()
-    said = text_of(write_report(tmp_path, {"speeds": comparison(), "losses": comparison()}).read_text())
-    assert said.index(" speeds ") < said.index(" losses ")
+    visible = text_of(write_report(tmp_path, {"speeds": comparison(), "losses": comparison()}).read_text())
+    assert visible.index(" speeds ") < visible.index(" losses ")
     assert {file.name for file in tmp_path.glob("*.png")} == {
         "speed-1.png",
         "speed-2.png",
@@ -81,8 +81,8 @@ def test_several_comparisons_share_a_page(tmp_path: Path) -> None:
 
 @pytest.mark.integration
 @pytest.mark.skipif(BROWSER is None, reason="no browser here (apt-get install chromium)")
-def test_a_browser_shows_the_page_with_its_pictures(tmp_path: Path) -> None:
-    """A script, in this copy only, writes down how many pictures there are, and how wide the browser found them."""
+def test_browser_renders_the_page_and_its_charts(tmp_path: Path) -> None:
+    """A script added to this copy of the page puts the rendered width of each image into the title."""
     page = write_report(tmp_path, {"": comparison()})
     count = "document.title = [...document.images].map(image => image.naturalWidth).join(' ')"
     page.write_text(page.read_text().replace("</body>", f"<script>onload = () => {{ {count} }}</script></body>"))

@@ -1,4 +1,4 @@
-"""What happens to a job's output when nobody reads it, slowly or ever: the job goes on, and nothing waits for it."""
+"""Job output under back-pressure: a slow or absent reader never blocks the job."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from heturun.launch.nonblocking_writer import Backlog, NonBlockingWriter
 from pipeline.cluster.channel import ControlMessage
 from tests.helpers.heturun_jobs import HETURUN, clean_environment, job, program
 
-SOON_S = 20.0
+TIMEOUT_S = 20.0
 
 
-def test_of_lines_that_wait_the_oldest_give_way_and_a_line_says_how_many() -> None:
+def test_full_backlog_drops_the_oldest_lines_and_reports_how_many() -> None:
     backlog = Backlog(max_bytes=8)
     for line in (b"one", b"two", b"three"):
         backlog.put(line)
@@ -34,48 +34,48 @@ def test_of_lines_that_wait_the_oldest_give_way_and_a_line_says_how_many() -> No
 
 
 class Reader:
-    """Somebody who takes lines only when allowed to."""
+    """A sink that blocks until `reads` is set."""
 
     def __init__(self) -> None:
         self.reads, self.begun, self.lines = threading.Event(), threading.Event(), list[bytes]()
 
     def write(self, lines: object) -> None:
         self.begun.set()
-        assert self.reads.wait(SOON_S)
+        assert self.reads.wait(TIMEOUT_S)
         assert isinstance(lines, list)
         self.lines += lines
 
 
-def test_a_printer_holds_nobody_up_and_prints_on_when_it_is_read_again() -> None:
+def test_writer_never_blocks_and_continues_when_the_reader_does() -> None:
     reader, errors = Reader(), list[OSError]()
-    printer = NonBlockingWriter(reader.write, failed=errors.append)
+    writer = NonBlockingWriter(reader.write, failed=errors.append)
     line = "x" * 1000
-    printer.put("first")
-    assert reader.begun.wait(SOON_S)
+    writer.put("first")
+    assert reader.begun.wait(TIMEOUT_S)
     for i in range(10_000):  # 10 MB
-        printer.put(f"{line}{i}")
-    printer.finish(idle_s=0.0, give_up=lambda: False)
+        writer.put(f"{line}{i}")
+    writer.finish(idle_s=0.0, give_up=lambda: False)
     assert reader.lines == []
     reader.reads.set()
-    printer.put("last")
-    printer.finish(idle_s=SOON_S, give_up=lambda: False)
+    writer.put("last")
+    writer.finish(idle_s=TIMEOUT_S, give_up=lambda: False)
     assert (reader.lines[0], reader.lines[-1], errors) == (b"first", b"last", [])
     assert b"lines were dropped here" in reader.lines[1]
     numbers = [int(text.removeprefix(line.encode())) for text in reader.lines[2:-1]]
     assert numbers == list(range(10_000 - len(numbers), 10_000)) and len(numbers) > 3000
 
 
-def test_a_printer_that_fails_says_so_once_and_takes_no_more() -> None:
+def test_failed_writer_reports_once_and_stops() -> None:
     errors: list[OSError] = []
 
     def full(lines: object) -> None:
         raise OSError(28, "No space left on device")
 
-    printer = NonBlockingWriter(full, failed=errors.append)
-    printer.put("lost")
-    printer.finish(idle_s=SOON_S, give_up=lambda: False)
-    printer.put("lost too")
-    assert [error.errno for error in errors] == [28] and printer.ended
+    writer = NonBlockingWriter(full, failed=errors.append)
+    writer.put("lost")
+    writer.finish(idle_s=TIMEOUT_S, give_up=lambda: False)
+    writer.put("lost too")
+    assert [error.errno for error in errors] == [28] and writer.ended
 
 
 def test_progress_lines_get_rarer_and_never_repeat() -> None:
@@ -92,7 +92,7 @@ def output(rank: int, text: str) -> ControlMessage:
     return {"type": "output", "rank": rank, "stream": "stdout", "lines": [text]}
 
 
-def test_an_agent_waits_for_no_launcher_that_stands_still_and_drops_no_news() -> None:
+def test_send_queue_never_blocks_and_drops_only_output() -> None:
     sent: list[ControlMessage] = []
     send_queue, gone = SendQueue(sent.append), threading.Event()
     send_queue.start()
@@ -100,8 +100,8 @@ def test_an_agent_waits_for_no_launcher_that_stands_still_and_drops_no_news() ->
     send_queue.put(output(0, "x" * IN_FLIGHT_BYTES))
     time_before = time.monotonic()
     for i in range(50):
-        send_queue.put(output(0, f"{i}" + "x" * (MAX_QUEUED_BYTES // 10)))  # one is under way, and not confirmed
-    assert time.monotonic() - time_before < SOON_S
+        send_queue.put(output(0, f"{i}" + "x" * (MAX_QUEUED_BYTES // 10)))  # one message is in flight, unacknowledged
+    assert time.monotonic() - time_before < TIMEOUT_S
     send_queue.put({"type": "exit", "rank": 0})
     send_queue.put({"type": "closed", "rank": 0})
     ended = threading.Thread(target=send_queue.finish, args=(gone,))
@@ -119,7 +119,7 @@ def test_an_agent_waits_for_no_launcher_that_stands_still_and_drops_no_news() ->
 
 @pytest.mark.integration
 @pytest.mark.parametrize("how", ["full", "closed"])
-def test_a_stdout_that_cannot_be_written_ends_the_printing_and_not_the_job(how: str, tmp_path: Path) -> None:
+def test_unwritable_stdout_does_not_end_the_job(how: str, tmp_path: Path) -> None:
     code = "print('out', rank); print('err', rank, file=sys.stderr)"
     with open("/dev/full" if how == "full" else os.devnull, "w") as stdout:
         done = subprocess.run(
@@ -141,7 +141,7 @@ def test_a_stdout_that_cannot_be_written_ends_the_printing_and_not_the_job(how: 
 
 
 @pytest.mark.integration
-def test_a_pipe_that_nobody_reads_for_long_slows_nothing_and_is_written_on_afterwards(tmp_path: Path) -> None:
+def test_unread_pipe_does_not_block_the_job_and_the_log_stays_complete(tmp_path: Path) -> None:
     through, logs = tmp_path / "through", tmp_path / "logs"
     code = (
         "for i in range(120_000): print('x' * 100, i)\n"
@@ -157,7 +157,7 @@ def test_a_pipe_that_nobody_reads_for_long_slows_nothing_and_is_written_on_after
 
 
 @pytest.mark.integration
-def test_a_launcher_that_was_stopped_reads_what_its_agents_said_before_it_judges(tmp_path: Path) -> None:
+def test_resumed_launcher_reads_pending_agent_messages_before_deciding(tmp_path: Path) -> None:
     ready, go = tmp_path / "ready", tmp_path / "go"
     code = (
         f"open({str(ready)!r} + str(rank), 'w').close()\n"

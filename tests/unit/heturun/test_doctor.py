@@ -1,4 +1,4 @@
-"""heturun doctor: what it says of hosts that are described to it, and of two that are there."""
+"""`heturun doctor`: its findings for fake host reports, and for two real hosts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from heturun.launch.cluster_config import GpuSpec, Node
 from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.netns import two_hosts
 
-WELL = HostInfo(
+HEALTHY = HostInfo(
     hostname="w0",
     version_string="0.1.0 (sources 3fa29c1b77aa)",
     python="3.11.4",
@@ -44,19 +44,19 @@ WELL = HostInfo(
 
 def host(name: str, *, skew_s: float = 0.0, node: dict[str, Any] | None = None, **changes: Any) -> HostReport:
     at = Node(host=name, workers=2, **(node or {}))
-    return HostReport(node=at, here=name == "w0", facts=replace(WELL, **changes), skew_s=skew_s, unsure_s=0.001)
+    return HostReport(node=at, here=name == "w0", facts=replace(HEALTHY, **changes), skew_s=skew_s, unsure_s=0.001)
 
 
-def said(*seen: HostReport, roads: tuple[LinkResult, ...] = ()) -> list[Finding]:
+def diagnose(*seen: HostReport, roads: tuple[LinkResult, ...] = ()) -> list[Finding]:
     return findings(seen, roads, directory="/home/me")
 
 
-def wrong(*seen: HostReport, roads: tuple[LinkResult, ...] = ()) -> list[Finding]:
-    return [finding for finding in said(*seen, roads=roads) if finding.remedy]
+def problems(*seen: HostReport, roads: tuple[LinkResult, ...] = ()) -> list[Finding]:
+    return [finding for finding in diagnose(*seen, roads=roads) if finding.remedy]
 
 
-def test_hosts_that_are_well_get_one_line_per_question_and_no_remedy() -> None:
-    found = said(host("w0"), host("w1"), roads=(LinkResult("w0", "w1", LinkSpeed(1e-4, 1.25e9)),))
+def test_healthy_hosts_get_one_line_per_check_and_no_remedy() -> None:
+    found = diagnose(host("w0"), host("w1"), roads=(LinkResult("w0", "w1", LinkSpeed(1e-4, 1.25e9)),))
     assert not any(finding.remedy for finding in found)
     assert len({finding.about for finding in found}) == len(found)
     assert str(found[-1]) == "ok     w0 to w1      0.1 ms, 10 Gbit/s"
@@ -89,10 +89,8 @@ def test_hosts_that_are_well_get_one_line_per_question_and_no_remedy() -> None:
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
-def test_what_is_wrong_with_a_host_is_one_line_that_names_it_and_the_remedy(
-    changes: dict[str, Any], expected: str
-) -> None:
-    (finding,) = wrong(host("w0"), host("w1", **changes))
+def test_host_problem_is_one_line_with_host_and_remedy(changes: dict[str, Any], expected: str) -> None:
+    (finding,) = problems(host("w0"), host("w1", **changes))
     assert re.search(f"^WRONG  {expected}", str(finding)), finding
 
 
@@ -108,15 +106,15 @@ def test_what_is_wrong_with_a_host_is_one_line_that_names_it_and_the_remedy(
         ("something new", "try ssh alice@w1"),
     ],
 )
-def test_a_host_that_was_not_reached_says_why_in_sshs_own_words(words: str, remedy: str) -> None:
+def test_unreachable_host_shows_the_ssh_error_and_a_remedy(words: str, remedy: str) -> None:
     lost = HostReport(node=Node(host="w1", workers=2, user="alice"), here=False, trouble=f"a greeting\n{words}")
-    (finding,) = wrong(host("w0"), lost)
+    (finding,) = problems(host("w0"), lost)
     assert words in finding.text and remedy in finding.remedy
 
 
 def test_links_that_are_slow_or_closed_have_a_remedy() -> None:
     slow, closed = LinkResult("w0", "w1", LinkSpeed(0.03, 12.5e6)), LinkResult("w1", "w0", None, "Connection refused")
-    found = wrong(host("w0"), host("w1"), roads=(slow, closed))
+    found = problems(host("w0"), host("w1"), roads=(slow, closed))
     assert ["--bandwidth 100Mbit" in found[0].remedy, "firewall" in found[1].remedy] == [True, True]
 
 
@@ -161,7 +159,7 @@ def test_a_real_nccl_rank_that_finds_no_gpu_reports_why() -> None:
     assert error == "GPU 0: torch finds 0 GPU(s), so there is no GPU 0"
 
 
-def test_a_responder_answers_those_alone_who_know_its_token() -> None:
+def test_link_responder_requires_its_token() -> None:
     responder = Responder(b"t" * 32)
     carried = measure("127.0.0.1", responder.port, b"t" * 32)
     assert carried.latency_s > 0 and carried.bytes_per_s > 0
@@ -170,7 +168,7 @@ def test_a_responder_answers_those_alone_who_know_its_token() -> None:
 
 
 @pytest.mark.integration
-def test_two_hosts_are_examined_with_one_command_and_a_third_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_doctor_checks_two_hosts_and_names_an_unreachable_third(tmp_path: Path) -> None:
     nodes = ("{host: w0, workers: 1, chief: true}", "{host: w1, workers: 1}", "{host: nowhere.invalid, workers: 1}")
     (tmp_path / "three.yml").write_text("nodes:\n" + "".join(f"  - {node}\n" for node in nodes))
     with two_hosts() as net:

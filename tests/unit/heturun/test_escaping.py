@@ -1,4 +1,4 @@
-"""Users' text shows as typed: in Markdown, in rich's tables, in pictures and in Kubernetes."""
+"""User-supplied text is shown verbatim in Markdown, rich tables, plots and Kubernetes manifests."""
 
 import re
 import shlex
@@ -58,7 +58,7 @@ def test_a_host_shows_as_typed_in_the_summary(host):
     assert f"{host}:cpu" in summary_text([RankReport(host=host, device="cpu", seconds=1.0, **counts)])
 
 
-def test_a_title_is_no_formula(tmp_path):
+def test_plot_title_is_not_parsed_as_math(tmp_path):
     draw_distances(tmp_path / "p.png", {0.5: [1.0, 0.5]}, best=0.5, title=r"./$\no_such^$.edges")
     assert (tmp_path / "p.png").read_bytes().startswith(b"\x89PNG")
 
@@ -67,7 +67,7 @@ def as_kubernetes_expands(text):
     return re.sub(r"\$\$|\$\(\w+\)", lambda found: "$" if found[0] == "$$" else "EXPANDED", text)
 
 
-def test_a_pod_gets_words_and_variables_as_typed(tmp_path, capsys, monkeypatch):
+def test_pod_gets_arguments_and_variables_verbatim(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     words = ["$$", "$(A)", "$$(A)", "$$$", "$HOME", "a$", "1e-3", "y", "N", "0o17", "it's\né"]
     env = {f"V{number}": word for number, word in enumerate(words)} | {"Y": "n"}

@@ -1,4 +1,4 @@
-"""When a deadline passes, one table says where every worker stood."""
+"""The hang report: after a timeout, one table shows what every worker was doing."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ from tests.helpers.tiny_task import even_cut
 
 
 def flight_recorder(text: str, worker: int = 0) -> FlightRecorder:
-    """Of the first of two workers that has begun these actions, one a second."""
-    book = FlightRecorder(worker, PipelineSpec(stages=2))
-    book.started.extend((action, float(second)) for second, action in enumerate(parse(text)))
-    return book
+    """Return the recorder of one of two workers that has started these actions, one per second."""
+    recorder = FlightRecorder(worker, PipelineSpec(stages=2))
+    recorder.started.extend((action, float(second)) for second, action in enumerate(parse(text)))
+    return recorder
 
 
-def test_a_worker_stands_in_the_last_action_that_it_began_and_knows_ten_before() -> None:
+def test_status_is_the_last_started_action_and_the_recent_ones() -> None:
     assert flight_recorder("F0 SA0 RG0").status(32.0) == WorkerStatus("RG0", 30.0, "stage 1", ("F0", "SA0"))
     many = " ".join(f"F{i}" for i in range(40))
     assert flight_recorder(many).status(39.0).before == tuple(f"F{i}" for i in range(39 - RECENT_ACTIONS, 39))
     assert FlightRecorder(0, PipelineSpec(stages=2)).status(5.0).doing == "getting ready"
 
 
-def test_whom_an_action_waits_for_follows_from_the_shape() -> None:
+def test_awaited_peer_follows_from_the_action_and_the_pipeline_spec() -> None:
     whom = {
         text: flight_recorder(text, worker=1).status(0.0).waits_for for text in ("RA3", "SG3", "F3", "N3", "R3", "W3")
     }
@@ -49,9 +49,9 @@ def process(rank: int) -> Process:
     return Process(rank=rank, pipeline=0, stage=rank, host="w0", device="cpu0", local_rank=rank, env={})
 
 
-def test_the_table_has_a_line_for_everybody_also_for_those_who_are_silent() -> None:
-    stood = HangReport(1, {0: WorkerStatus("RG0", 30.0, "stage 1", ("F0", "SA0")), 1: None})
-    assert format_hang_report(stood, [process(0), process(1), process(2)]) == [
+def test_table_has_a_row_for_every_worker_including_unresponsive_ones() -> None:
+    report = HangReport(1, {0: WorkerStatus("RG0", 30.0, "stage 1", ("F0", "SA0")), 1: None})
+    assert format_hang_report(report, [process(0), process(1), process(2)]) == [
         "timeout on rank 1; status of all workers:",
         "rank  where   action                          for     waiting for  previous actions",
         "0     w0/0/0  RG0                             30.0 s  stage 1      F0 SA0",
@@ -60,12 +60,12 @@ def test_the_table_has_a_line_for_everybody_also_for_those_who_are_silent() -> N
     ]
 
 
-def test_however_many_complain_everybody_is_asked_once_and_none_fails_before_all_is_said() -> None:
-    told: list[HangReport] = []
+def test_concurrent_timeouts_share_one_poll_and_one_report() -> None:
+    reports: list[HangReport] = []
     poller, asked = StatusPoller(), list[int]()
-    inquiry = HangReporter(poller, told.append)
+    reporter = HangReporter(poller, reports.append)
 
-    class Line:
+    class FakeChannel:
         def __init__(self, rank: int) -> None:
             self.rank = rank
 
@@ -74,15 +74,15 @@ def test_however_many_complain_everybody_is_asked_once_and_none_fails_before_all
             poller.record_reply(self.rank, [{"rank": self.rank, "standing": ["F0", 1.0, "", []]}])
 
     for rank in (0, 1):
-        poller.connected(rank, Line(rank))  # type: ignore[arg-type]
+        poller.connected(rank, FakeChannel(rank))  # type: ignore[arg-type]
     noted = [Event(), Event()]
     for rank, event in enumerate(noted):
-        inquiry.begin(rank, then=event.set)
+        reporter.begin(rank, then=event.set)
     assert all(event.wait(60) for event in noted)
     assert (
         asked == [0, 1]
-        and len(told) == 1
-        and told[0].statuses == dict.fromkeys((0, 1), WorkerStatus("F0", 1.0, "", ()))
+        and len(reports) == 1
+        and reports[0].statuses == dict.fromkeys((0, 1), WorkerStatus("F0", 1.0, "", ()))
     )
 
 
@@ -113,8 +113,8 @@ def test_the_table_is_printed_before_the_job_ends() -> None:
 
 @pytest.mark.integration
 @thorough
-def test_a_stage_that_freezes_is_the_one_that_does_not_answer(tmp_path: Path) -> None:
-    """The one before it waits for its gradient, and says so."""
+def test_frozen_stage_is_reported_as_not_replying(tmp_path: Path) -> None:
+    """The previous stage reports that it is waiting for the frozen one."""
     values = f'{{"placement": "2x1", "epochs": 500, "timeout": 3.0, "partition": "{even_cut(2)}"}}'
     code = f"""
 import threading

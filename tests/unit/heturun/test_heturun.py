@@ -1,4 +1,4 @@
-"""heturun before anything starts: cluster files, the command line, the plan, and which failure is the first."""
+"""The launcher without running a job: cluster files, the command line, the process plan, and root-cause analysis."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ WRONG_FILES = {
 
 
 @pytest.mark.parametrize(("text", "words"), WRONG_FILES.values(), ids=WRONG_FILES.keys())
-def test_a_wrong_cluster_file_is_one_line_that_names_file_key_and_remedy(
+def test_invalid_cluster_file_error_names_file_key_and_remedy(
     text: str, words: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "cluster.yml"
@@ -115,7 +115,7 @@ def test_every_key_of_a_cluster_file_is_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", sorted((ROOT / "config").glob("*.yml")), ids=lambda path: path.name)
-def test_the_shipped_cluster_files_are_right(path: Path) -> None:
+def test_shipped_cluster_files_load(path: Path) -> None:
     cluster = load_cluster(path)
     assert cluster.workers == (4 if path.name == "local.yml" else 16)
 
@@ -189,7 +189,7 @@ def test_a_layout_may_name_hosts_without_their_domain() -> None:
     assert moved.hosts == ("w0.example.org", "w1.example.org")
 
 
-def test_the_layout_is_that_of_the_option_else_of_the_file_beside_the_script(tmp_path: Path) -> None:
+def test_layout_comes_from_the_option_or_the_device_list_beside_the_script(tmp_path: Path) -> None:
     (tmp_path / "sub").mkdir()
     text = "from pipeline.placement import cpu\nmy_device = one = [[cpu(0)]]\ntwo = [[cpu(0), cpu(1)]]\n"
     (tmp_path / "sub" / "device_list.py").write_text(text)
@@ -204,7 +204,7 @@ def test_the_layout_is_that_of_the_option_else_of_the_file_beside_the_script(tmp
     assert layout_of(["python3", "-c", "pass"], directory=tmp_path) is None
 
 
-def test_on_one_machine_that_is_not_in_the_default_layout_its_workers_are_taken_and_it_is_said() -> None:
+def test_default_layout_falls_back_to_the_local_workers_with_a_note() -> None:
     default = load_placement(None, directory=ROOT)
 
     def taken(workers: int, *more: str, layout: Placement = default, gpus: int = 0) -> Placement | None:
@@ -226,7 +226,7 @@ def test_on_one_machine_that_is_not_in_the_default_layout_its_workers_are_taken_
     assert "hosts w0, w1" in fallback_note(on_gpus, default) and "--placement 2x2 (2 stage(s)" in fallback_note(
         on_gpus, default
     )
-    assert taken(4, "--placement", "pipe_4_4") is None  # the user's choice, and error
+    assert taken(4, "--placement", "pipe_4_4") is None  # an explicit layout is kept, even if it does not fit
     assert taken(4, layout=Placement("mine", ((rcpu("w9", 0),),))) is None  # the user's own file
     for cluster in (plan_cluster("w0"), plan_cluster("a", "b")):
         assert fallback_layout(["train.py"], default, cluster, gpus=0) is None
@@ -242,7 +242,7 @@ def test_gpus_are_counted_without_cuda(tmp_path: Path) -> None:
     ]
 
 
-def test_the_environment_has_the_users_paths_and_leaves_threads_to_the_hosts_unless_told() -> None:
+def test_environment_keeps_user_paths_and_sets_threads_only_if_given() -> None:
     cluster = this_machine(workers=1, servers=0)
 
     def made(environ: dict[str, str], timeout_s: float | None = 5.0, **given: str) -> dict[str, str | None]:
@@ -252,7 +252,7 @@ def test_the_environment_has_the_users_paths_and_leaves_threads_to_the_hosts_unl
     env = made(here)
     assert (env["PATH"], env["PYTHONPATH"], env["CONDA_PREFIX"]) == ("/venv/bin:/a:/b", "/p", "/c")
     assert env["HETURUN_TIMEOUT"] == "5" == made({"HETURUN_TIMEOUT": "5"}, None)["HETURUN_TIMEOUT"]
-    assert "OMP_NUM_THREADS" not in env  # a far host's cores are not known here
+    assert "OMP_NUM_THREADS" not in env  # the core count of a remote host is unknown here
     assert "RANK" not in env
     assert "OMPI_COMM_WORLD_RANK" not in env
     assert made({**here, "OMP_NUM_THREADS": "3"})["OMP_NUM_THREADS"] == "3"
@@ -269,13 +269,13 @@ def test_a_workers_threads_are_its_share_of_the_cores_that_it_may_use() -> None:
 
 
 @pytest.mark.parametrize(("text", "cores"), [("150000 100000\n", 1.5), ("max 100000\n", inf), ("", inf)])
-def test_a_container_says_how_many_cores_it_grants(tmp_path: Path, text: str, cores: float) -> None:
+def test_cpu_quota_is_read_from_the_cgroup(tmp_path: Path, text: str, cores: float) -> None:
     (tmp_path / "cpu.max").write_text(text)
     assert cgroup_cpu_quota(tmp_path, tmp_path / "none") == cores
     assert cgroup_cpu_quota(tmp_path / "none", tmp_path / "none") == inf
 
 
-def test_the_smallest_grant_of_all_groups_above_counts_in_both_versions(tmp_path: Path) -> None:
+def test_smallest_ancestor_quota_applies_in_cgroup_v1_and_v2(tmp_path: Path) -> None:
     own = tmp_path / "cgroup"
     for folder, file, text in (
         ("two/slice", "cpu.max", "300000 100000\n"),
@@ -293,7 +293,7 @@ def test_the_smallest_grant_of_all_groups_above_counts_in_both_versions(tmp_path
 
 
 def after(*events: tuple[float, JobEvent], size: int = 2) -> RankStates:
-    """What is known after events at their times."""
+    """Return the rank states after these (time, event) pairs."""
     outcome = RankStates(range(size))
     for now, event in events:
         outcome = outcome.after(event, now)
@@ -317,14 +317,14 @@ def test_a_secondary_failure_is_reported_when_nothing_better_comes() -> None:
     assert (verdict.rank, verdict.exited, verdict.message) == (0, 3, "rank 1 went away")
 
 
-def test_ranks_ended_by_mpirun_are_not_to_blame() -> None:
+def test_ranks_killed_by_mpirun_are_not_the_root_cause() -> None:
     outcome = after((0.0, Exited(0, 143, killed=True)), (0.2, Exited(1, 139, killed=False)))
     verdict = outcome.verdict(0.2)
     assert verdict is not None
     assert (verdict.rank, verdict.exited) == (1, 139)
 
 
-def test_a_rank_that_said_why_it_fails_is_given_time_to_exit() -> None:
+def test_rank_that_reported_a_failure_gets_time_to_exit() -> None:
     said = (0.0, Failed(1, "bad shard", secondary=False))
     assert after(said).verdict(0.5) is None
     assert after(said).next_deadline(0.5) == EXIT_S
@@ -368,12 +368,12 @@ def plan_cluster(*hosts: str) -> Cluster:
     return Cluster(tuple(Node(host=host, workers=2, chief=i == 0) for i, host in enumerate(hosts)))
 
 
-def test_a_missing_option_value_is_the_users_mistake() -> None:
+def test_missing_option_value_is_a_usage_error() -> None:
     with pytest.raises(UserError, match="--placement"):
         layout_of(["python3", "x.py", "--placement"], directory=Path("/"))
 
 
-def test_a_deleted_working_directory_is_said_in_one_line(
+def test_deleted_working_directory_is_a_one_line_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     gone = tmp_path / "gone"
@@ -384,29 +384,29 @@ def test_a_deleted_working_directory_is_said_in_one_line(
     assert "working directory was deleted" in capsys.readouterr().err
 
 
-def test_a_rank_that_said_its_status_need_not_have_ended_for_it_to_count() -> None:
+def test_reported_status_takes_precedence_over_the_actual_exit() -> None:
     user_error = (0.0, Failed(0, "--lr x: expected a number", secondary=False, status=2))
     waited = after(user_error)
     assert waited.verdict(EXIT_S - 0.1) is None
     assert waited.verdict(EXIT_S) == RootCause(0, 2, "--lr x: expected a number")
     assert waited.user_error == waited.verdict(EXIT_S)
     killed = after(user_error, (0.5, Exited(0, 143, killed=True)))
-    crashed = after(user_error, (0.5, Exited(0, 139, killed=False)))  # a library that ends badly
+    crashed = after(user_error, (0.5, Exited(0, 139, killed=False)))  # a library crashes during exit
     assert killed.verdict(0.5) == crashed.verdict(0.5) == waited.verdict(EXIT_S)
 
 
-def test_a_starter_that_a_signal_ended_is_the_cause_of_what_it_had_started() -> None:
+def test_killed_mpirun_is_the_root_cause_of_its_ranks_exits() -> None:
     ends = [(0.1, Exited(rank, 143, killed=True)) for rank in (0, 1)]
     closed = [(0.2, Closed(rank)) for rank in (0, 1)]
     reason = "mpirun was ended by signal 9 (SIGKILL) before its processes"
-    assert after(*ends, *closed).verdict(0.2) is None  # somebody told them to end, and may yet be known
+    assert after(*ends, *closed).verdict(0.2) is None  # they were killed from outside, and the cause may yet arrive
     outcome = after(*ends, *closed, (0.3, Lost((0, 1), reason, status=137)))
     assert outcome.verdict(0.3) == RootCause(0, 137, reason)
     well = after(*[(0.1, Exited(rank, 0, killed=False)) for rank in (0, 1)], (0.3, Lost((0, 1), reason, status=137)))
     assert well.verdict(9.0) is None
 
 
-def test_an_agent_that_went_away_without_a_word_waits_for_what_is_known_of_it() -> None:
+def test_unexplained_agent_loss_waits_for_an_explanation() -> None:
     gone = (0.1, Lost((0,), "the agent went away", explained=False))
     started = (0.0, Started(0))
     assert after(started, gone, size=1).verdict(0.1) is None

@@ -1,4 +1,4 @@
-"""heturun --print k8s: pods that find each other and share the job's processes; no cluster is asked."""
+"""The manifest of `heturun --print k8s`, checked without a cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.helpers.heturun_jobs import ROOT
 
 
 def printed(folder: Path, capsys: pytest.CaptureFixture[str], nodes: str, *words: str) -> dict[str, Any]:
-    """What is printed for these hosts, by kind."""
+    """Return the manifest's documents for these hosts, by kind."""
     (folder / "c.yml").write_text(f"nodes: [{nodes}]\nenv: {{FROM_FILE: '1'}}\n")
     status = main(["-c", str(folder / "c.yml"), "--env", "GIVEN=a b", "--print", "k8s", *words])
     shown = capsys.readouterr()
@@ -39,7 +39,7 @@ def pod_options(found: dict[str, Any]) -> argparse.Namespace:
     return parser().parse_args(words[4:])
 
 
-def test_every_pod_runs_its_part_of_the_processes_and_finds_the_first(
+def test_manifest_assigns_ranks_to_pods_and_points_them_at_pod_zero(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -62,7 +62,7 @@ def test_every_pod_runs_its_part_of_the_processes_and_finds_the_first(
     assert len(bytes.fromhex(found["Secret"]["stringData"]["HETURUN_KEY"])) == 32
 
 
-def test_jobs_side_by_side_have_names_of_their_own_and_what_was_asked_for(
+def test_manifests_have_unique_names_and_the_requested_settings(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -79,12 +79,12 @@ def test_jobs_side_by_side_have_names_of_their_own_and_what_was_asked_for(
 
 
 @pytest.mark.parametrize("option", ["--min-replicas=1", "--log-dir=logs"])
-def test_what_pods_would_not_heed_is_refused(option: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_options_that_pods_would_ignore_are_rejected(option: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["-w", "2", option, "--print", "k8s", "true"]) == 2
     assert f"cannot be combined with {option.partition('=')[0]}: " in capsys.readouterr().err
 
 
-def test_hosts_that_are_not_alike_are_refused(
+def test_hosts_with_different_worker_counts_are_rejected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -93,7 +93,7 @@ def test_hosts_that_are_not_alike_are_refused(
     assert "but found w0 1, w1 2" in capsys.readouterr().err
 
 
-def test_pods_have_the_layout_that_was_found_for_the_command(
+def test_pods_get_the_resolved_layout(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(ROOT)
@@ -110,7 +110,7 @@ def test_pods_have_the_layout_that_was_found_for_the_command(
         ("auto", "--placement auto writes a file that the pods cannot read"),
     ],
 )
-def test_a_layout_that_pods_cannot_have_is_refused(
+def test_script_options_that_cannot_work_in_pods_are_rejected(
     layout: str, said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(ROOT)

@@ -1,4 +1,4 @@
-"""Helpers: processes beside the workers, of which a new kind is one line in a table."""
+"""Helper processes that run beside the workers, such as the coordinator and servers: planning and supervision."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from tests.helpers.heturun_jobs import MARKER, clean_environment, job, program, 
 from tests.helpers.netns import two_hosts
 
 
-def fleet_of(*helpers: Role, elastic: bool = False) -> SupervisorState:
-    """Two workers, and these helpers from rank 2 on; all have started."""
+def state_with(*helpers: Role, elastic: bool = False) -> SupervisorState:
+    """Return the state of a started job with two workers and these helpers, from rank 2 on."""
     made = [Helper(name=f"toy{i}", role=role, rank=2 + i, host="h", workers=2) for i, role in enumerate(helpers)]
     job_state = SupervisorState.of([[0], [1]], helpers=made, rules=FaultPolicy())
     return after(job_state, *map(Started, range(2 + len(helpers))), *([Elastic(0, 1)] if elastic else []), now=0.0)
@@ -40,102 +40,104 @@ def after(job_state: SupervisorState, *events: JobEvent, now: float) -> Supervis
     return job_state
 
 
-def ends(rank: int, status: int, incarnation: int = 0) -> tuple[JobEvent, JobEvent]:
+def exit_events(rank: int, status: int, incarnation: int = 0) -> tuple[JobEvent, JobEvent]:
     return Exited(rank, status, False, incarnation), Closed(rank, incarnation)
 
 
-def test_a_helper_that_fails_ends_the_job_at_once_or_after_its_roles_patience() -> None:
+def test_failed_helper_ends_the_job_after_its_roles_grace_period() -> None:
     hasty, patient = Role(command=("x",)), Role(command=("x",), grace_s=9.0)
-    job_state = after(fleet_of(hasty, patient), *ends(2, 3), now=1.0)
+    job_state = after(state_with(hasty, patient), *exit_events(2, 3), now=1.0)
     assert job_state.verdict(1.0) == RootCause(2, 3, None)
-    job_state = after(fleet_of(hasty, patient), Published(3, "toy1", "here"), *ends(3, 3), now=1.0)
+    job_state = after(state_with(hasty, patient), Published(3, "toy1", "here"), *exit_events(3, 3), now=1.0)
     assert (job_state.verdict(9.9), job_state.next_deadline(1.0)) == (None, 10.0)
     assert job_state.verdict(10.0) == RootCause(3, 3, None)
 
 
 @pytest.mark.parametrize("elastic", [False, True])
-def test_workers_that_fail_because_they_lost_a_helper_are_not_the_reason(elastic: bool) -> None:
-    job_state = after(fleet_of(Role(command=("x",)), elastic=elastic), Published(2, "toy0", "here"), now=0.0)
+def test_lost_helper_is_the_root_cause_of_secondary_worker_failures(elastic: bool) -> None:
+    job_state = after(state_with(Role(command=("x",)), elastic=elastic), Published(2, "toy0", "here"), now=0.0)
     lost = [Failed(rank, "toy0 went away", secondary=True) for rank in (0, 1)]
     job_state = after(job_state, *lost, now=1.0)
     assert job_state.verdict(1.1) is None
-    assert after(job_state, *ends(2, 137), now=1.2).verdict(1.2) == RootCause(2, 137, None)
+    assert after(job_state, *exit_events(2, 137), now=1.2).verdict(1.2) == RootCause(2, 137, None)
 
 
-def test_the_first_failure_is_the_reason_be_it_a_workers() -> None:
-    job_state = after(fleet_of(Role(command=("x",))), *ends(1, 5), now=1.0)
-    assert after(job_state, *ends(2, 1), now=1.1).verdict(1.1) == RootCause(1, 5, None)
+def test_earlier_worker_failure_is_the_root_cause() -> None:
+    job_state = after(state_with(Role(command=("x",))), *exit_events(1, 5), now=1.0)
+    assert after(job_state, *exit_events(2, 1), now=1.1).verdict(1.1) == RootCause(1, 5, None)
 
 
 def orders(job_state: SupervisorState, now: float) -> tuple[SupervisorState, list[SupervisorAction]]:
     return job_state.orders(now)
 
 
-def test_a_helper_starts_again_as_often_as_its_role_allows() -> None:
-    job_state = fleet_of(Role(command=("x",), restarts=1))
-    job_state, given = orders(after(job_state, Exited(2, 137, False), now=1.0), 1.0)
-    assert given == [] and job_state.verdict(1.0) is None
-    job_state, given = orders(after(job_state, Closed(2), now=1.1), 1.1)
-    assert given == [RestartHelper(2, 1, RootCause(2, 137, None))]
-    assert orders(after(job_state, *ends(2, 1), now=1.2), 1.2)[1] == []  # late words of the first
-    job_state = after(job_state, Started(2, 1), *ends(2, 137, 1), now=2.0)
+def test_helper_restarts_up_to_its_roles_limit() -> None:
+    job_state = state_with(Role(command=("x",), restarts=1))
+    job_state, actions = orders(after(job_state, Exited(2, 137, False), now=1.0), 1.0)
+    assert actions == [] and job_state.verdict(1.0) is None
+    job_state, actions = orders(after(job_state, Closed(2), now=1.1), 1.1)
+    assert actions == [RestartHelper(2, 1, RootCause(2, 137, None))]
+    assert orders(after(job_state, *exit_events(2, 1), now=1.2), 1.2)[1] == []  # late events of the first incarnation
+    job_state = after(job_state, Started(2, 1), *exit_events(2, 137, 1), now=2.0)
     assert orders(job_state, 2.0)[1] == []
     assert job_state.verdict(2.0) == RootCause(2, 137, None)
 
 
-def test_a_helper_that_fails_by_the_users_mistake_does_not_start_again() -> None:
-    job_state = after(fleet_of(Role(command=("x",), restarts=9)), *ends(2, 2), now=1.0)
+def test_helper_is_not_restarted_after_a_usage_error() -> None:
+    job_state = after(state_with(Role(command=("x",), restarts=9)), *exit_events(2, 2), now=1.0)
     assert job_state.verdict(1.0) == RootCause(2, 2, None)
 
 
-def test_why_a_helper_went_away_is_awaited_before_it_starts_again() -> None:
+def test_helper_restart_waits_for_the_cause_of_its_loss() -> None:
     gone = Lost((2,), "the agent went away", explained=False)
-    job_state = after(fleet_of(Role(command=("x",), restarts=1)), gone, now=1.0)
+    job_state = after(state_with(Role(command=("x",), restarts=1)), gone, now=1.0)
     assert orders(job_state, 1.0)[1] == []
     assert job_state.next_deadline(1.0) == 1.0 + SETTLE_S
     assert orders(job_state, 1.0 + SETTLE_S)[1] == [RestartHelper(2, 1, RootCause(2, None, "the agent went away"))]
 
 
 def with_servers(*, copies: int) -> SupervisorState:
-    """Two workers, and three servers from rank 2 on, which are in use."""
+    """Return the state of a running job with two workers and three servers, from rank 2 on."""
     made = [Helper(name=f"server{n}", role=ROLES["server"], rank=2 + n, host="h", workers=2) for n in range(3)]
     job_state = SupervisorState.of([[0], [1]], helpers=made, rules=FaultPolicy(), server_copies=copies)
     published = [Published(2 + n, f"server{n}", "here") for n in range(3)]
     return after(job_state, *map(Started, range(5)), *published, Elastic(0, 1), now=0.0)
 
 
-def test_a_job_goes_on_without_servers_as_long_as_others_have_copies() -> None:
-    job_state, given = orders(after(with_servers(copies=2), *ends(3, 137), now=1.0), 1.0)
-    assert given == [DropServer(3, RootCause(3, 137, None))] and job_state.verdict(1.0) is None
+def test_job_survives_server_losses_while_copies_remain() -> None:
+    job_state, actions = orders(after(with_servers(copies=2), *exit_events(3, 137), now=1.0), 1.0)
+    assert actions == [DropServer(3, RootCause(3, 137, None))] and job_state.verdict(1.0) is None
     assert orders(job_state, 2.0) == (job_state, [])
-    assert after(job_state, *ends(0, 0), *ends(1, 0), now=2.0).over
-    job_state, given = orders(after(job_state, *ends(4, 1), now=2.0), 2.0)
-    assert given == [] and job_state.verdict(2.0) == RootCause(4, 1, None)
-    job_state, given = orders(after(with_servers(copies=3), *ends(2, 9), *ends(4, 9), now=1.0), 1.0)
-    assert [order.rank for order in given if isinstance(order, DropServer)] == [2, 4] and job_state.verdict(1.0) is None
+    assert after(job_state, *exit_events(0, 0), *exit_events(1, 0), now=2.0).over
+    job_state, actions = orders(after(job_state, *exit_events(4, 1), now=2.0), 2.0)
+    assert actions == [] and job_state.verdict(2.0) == RootCause(4, 1, None)
+    job_state, actions = orders(after(with_servers(copies=3), *exit_events(2, 9), *exit_events(4, 9), now=1.0), 1.0)
+    assert [order.rank for order in actions if isinstance(order, DropServer)] == [2, 4] and job_state.verdict(
+        1.0
+    ) is None
 
 
-def test_a_server_that_the_workers_have_given_up_counts_as_lost() -> None:
-    """It is frozen, say, and its process still there; the next one has the last copy of something."""
+def test_server_declared_lost_counts_although_its_process_lives() -> None:
+    """Its process may still exist, frozen. The next server to fail then holds the last copy of some shard."""
     job_state = after(with_servers(copies=2), Published(9, SERVER_LOST, "server0"), now=0.5)
     assert job_state.verdict(0.5) is None
-    job_state, given = orders(after(job_state, *ends(3, 137), now=1.0), 1.0)
-    assert given == [] and job_state.verdict(1.0) == RootCause(3, 137, None)
+    job_state, actions = orders(after(job_state, *exit_events(3, 137), now=1.0), 1.0)
+    assert actions == [] and job_state.verdict(1.0) == RootCause(3, 137, None)
 
 
-def test_a_server_starts_again_as_often_as_a_pipeline_may_once_nobody_asks_it_any_more() -> None:
+def test_server_restarts_once_declared_lost_and_counts_only_after_rejoining() -> None:
     job_state = replace(with_servers(copies=2), rules=FaultPolicy(max_restarts=1))
-    job_state, given = orders(after(job_state, *ends(3, 137), now=1.0), 1.0)
-    assert given == [DropServer(3, RootCause(3, 137, None))]
-    job_state, given = orders(after(job_state, Published(9, SERVER_LOST, "server1"), now=1.2), 1.2)
-    assert given == [RestartHelper(3, 1, RootCause(3, 137, None))]
+    job_state, actions = orders(after(job_state, *exit_events(3, 137), now=1.0), 1.0)
+    assert actions == [DropServer(3, RootCause(3, 137, None))]
+    job_state, actions = orders(after(job_state, Published(9, SERVER_LOST, "server1"), now=1.2), 1.2)
+    assert actions == [RestartHelper(3, 1, RootCause(3, 137, None))]
     job_state = after(job_state, Started(3, 1), Published(3, "server1", "there"), now=2.0)
-    assert after(job_state, *ends(4, 1), now=2.1).orders(2.1)[0].verdict(2.1) == RootCause(4, 1, None), (
+    assert after(job_state, *exit_events(4, 1), now=2.1).orders(2.1)[0].verdict(2.1) == RootCause(4, 1, None), (
         "it has nothing yet"
     )
     job_state = after(job_state, Published(9, SERVER_RETURNED, "server1"), now=3.0)
-    job_state, given = orders(after(job_state, *ends(4, 1), now=3.1), 3.1)
-    assert given == [DropServer(4, RootCause(4, 1, None))] and job_state.verdict(3.1) is None
+    job_state, actions = orders(after(job_state, *exit_events(4, 1), now=3.1), 3.1)
+    assert actions == [DropServer(4, RootCause(4, 1, None))] and job_state.verdict(3.1) is None
 
 
 def test_more_copies_than_servers_are_refused_before_anything_starts() -> None:
@@ -175,7 +177,7 @@ print('WORKS', flush=True)
 
 
 def toys(code: str, *, places: str = "[here, here]", **rules: object) -> list[str]:
-    """heturun with a role of two helpers."""
+    """Return a heturun command with an extra role of two helpers that run `code`."""
     said = "".join(f", {name}={value!r}" for name, value in rules.items())
     places = f"lambda cluster, here: {places}"
     return with_roles(f"ROLES['toy'] = Role(command={(*program(TOY + code), MARKER)}, places={places}{said})")
@@ -183,7 +185,7 @@ def toys(code: str, *, places: str = "[here, here]", **rules: object) -> list[st
 
 @pytest.mark.integration
 @pytest.mark.parametrize("on_demand", [False, True])
-def test_two_helpers_start_with_a_job_are_heard_under_their_names_and_end_with_it(on_demand: bool) -> None:
+def test_helpers_start_and_end_with_the_job_and_their_output_is_prefixed(on_demand: bool) -> None:
     with job("-w", "2", "--launcher", "local", code=WORK, starter=toys(WAIT, on_demand=on_demand)) as running:
         assert running.finish(within_s=30) == 0, running.lines
         assert running.left(within_s=5) == []
@@ -202,7 +204,7 @@ def test_a_helper_that_fails_ends_the_job_with_one_line() -> None:
 
 
 @pytest.mark.integration
-def test_a_helper_that_may_is_started_again_and_the_job_goes_on() -> None:
+def test_restartable_helper_restarts_and_the_job_continues() -> None:
     code = (
         "if name == 'toy1' and os.environ['HETURUN_INCARNATION'] == '0': os.kill(os.getpid(), signal.SIGKILL)\n"
         f"control.publish(name + ' stays', 'yes'); {WAIT}"

@@ -155,7 +155,7 @@ def test_a_script_that_calls_fit_keeps_its_command_line(tmp_path: Path, capsys: 
         (("--launcher", "slurm", "-w", "2", "true"), "run heturun under sbatch or salloc"),
     ],
 )
-def test_what_cannot_work_under_slurm_is_refused(
+def test_options_that_cannot_work_under_slurm_are_rejected(
     words: tuple[str, ...], complaint: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(words) == 2

@@ -1,4 +1,4 @@
-"""`heturun top`: what workers say of their pace, what the launcher makes of it, and how it is shown."""
+"""`heturun top`: workers' live statistics, the launcher's job snapshot, and its terminal and HTML views."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ ROOT = Path(__file__).resolve().parents[3]
 CHROMIUM = shutil.which("chromium")
 
 
-# --- what a worker says
+# --- live statistics of a worker
 
 
-class Machine:
-    """A worker on a clock of its own."""
+class FakeWorker:
+    """A fake worker with a fake clock."""
 
     def __init__(self) -> None:
         self.time = self.busy_s = self.waited_s = 0.0
@@ -65,8 +65,8 @@ class Machine:
             self.pulse.updated(self.samples)
 
 
-def test_the_pace_is_that_of_late_and_stops_are_no_part_of_it() -> None:
-    machine = Machine()
+def test_throughput_covers_recent_updates_and_excludes_pauses() -> None:
+    machine = FakeWorker()
     assert machine.pulse.pace() is None
     machine.time = 100.0  # loading
     machine.pulse.begin(0)
@@ -74,16 +74,16 @@ def test_the_pace_is_that_of_late_and_stops_are_no_part_of_it() -> None:
     machine.train(100, own_s=0.3, waits_s=0.1)
     machine.pulse.stop()
     machine.time += 1000.0  # a validation
-    while_it_stops = machine.pulse.pace()
+    while_paused = machine.pulse.pace()
     machine.pulse.begin(machine.samples)
     machine.train(2, own_s=0.3, waits_s=0.1)
-    for pace in (while_it_stops, machine.pulse.pace()):
+    for pace in (while_paused, machine.pulse.pace()):
         assert pace is not None
         assert pace == pytest.approx((8 / 0.4, 0.3, 0.75, 0.25))
 
 
-def test_who_makes_no_update_any_more_becomes_slower_at_once() -> None:
-    machine = Machine()
+def test_throughput_drops_when_a_worker_stalls() -> None:
+    machine = FakeWorker()
     machine.pulse.begin(0)
     machine.train(50, own_s=0.4, waits_s=0.1)
     before = machine.pulse.pace()
@@ -93,11 +93,11 @@ def test_who_makes_no_update_any_more_becomes_slower_at_once() -> None:
     assert after.samples_per_s < before.samples_per_s / 5
 
 
-# --- what the launcher makes of it
+# --- job snapshots
 
 
 def process(rank: int) -> Process:
-    """Two pipelines of two stages."""
+    """Return a process of a job with two pipelines of two stages."""
     pipeline, stage = divmod(rank, 2)
     return Process(
         rank=rank, pipeline=pipeline, stage=stage, host="w0", device=f"w0:gpu{rank}", local_rank=rank, env={}
@@ -115,7 +115,7 @@ def row(rank: int, **values: Any) -> dict[str, Any]:
 
 
 def job_state(*events: Any) -> SupervisorState:
-    """Started, elastic, after these events."""
+    """Return the state of a started elastic job after these events."""
     made = SupervisorState.of([(0, 1), (2, 3)], helpers=(), rules=FaultPolicy(max_restarts=1), default_min_replicas=1)
     for event in (*map(Started, range(4)), Elastic(0, 1), *events):
         made = made.after(event, 1.0)
@@ -125,29 +125,29 @@ def job_state(*events: Any) -> SupervisorState:
 def poll(
     made: SupervisorState, rows: dict[int, dict[str, Any]], *, now: float = 1.0, heard: float = 1.0
 ) -> JobSnapshot:
-    told = {rank: StatusReply(heard, [row]) for rank, row in rows.items()}
-    return build_snapshot(tuple(map(process, range(4))), made, told, now=now, command="train.py", seconds=61.0)
+    replies = {rank: StatusReply(heard, [row]) for rank, row in rows.items()}
+    return build_snapshot(tuple(map(process, range(4))), made, replies, now=now, command="train.py", seconds=61.0)
 
 
 def states(snapshot: JobSnapshot) -> list[str]:
     return [pipeline.state for pipeline in snapshot.pipelines]
 
 
-def test_a_pipeline_is_what_its_workers_say_and_the_launcher_knows() -> None:
+def test_pipeline_state_combines_worker_status_and_supervisor_state() -> None:
     everybody = {rank: row(rank) for rank in range(4)}
     assert states(poll(job_state(), everybody)) == ["training", "training"]
-    assert states(poll(job_state(), {})) == ["running", "running"]  # a program that says nothing
+    assert states(poll(job_state(), {})) == ["running", "running"]  # a program that reports no status
     assert states(poll(job_state(), everybody, now=9.0)) == ["silent", "silent"]
-    at_a_stop = {rank: row(rank, trains=False, updates=9 * (rank < 2)) for rank in range(4)}
-    assert states(poll(job_state(), at_a_stop)) == ["paused", "loading"]
+    at_sync_point = {rank: row(rank, trains=False, updates=9 * (rank < 2)) for rank in range(4)}
+    assert states(poll(job_state(), at_sync_point)) == ["paused", "loading"]
     assert states(poll(SupervisorState.of([(0, 1), (2, 3)], helpers=(), rules=FaultPolicy()), {})) == [
         "starting",
         "starting",
     ]
 
 
-def test_losses_are_counted_until_a_pipeline_is_back() -> None:
-    """One that was frozen was never started again: the others have seen its loss."""
+def test_pipeline_loss_and_rejoin_are_counted_from_peer_reports() -> None:
+    """A frozen pipeline is never restarted, so only its peers report its loss."""
     frozen = {rank: row(rank, live=[0], lost=[1]) for rank in (0, 1)} | {rank: row(rank) for rank in (2, 3)}
     assert poll(job_state(), frozen).pipelines[1] == PipelineSnapshot(number=1, state="joining", lost=1, joined=0)
     back = {rank: row(rank, lost=[1] * (rank < 2)) for rank in range(4)}
@@ -165,20 +165,20 @@ def test_a_pipeline_that_was_killed_is_lost_and_then_starts_again() -> None:
     assert poll(killed.after(Published(0, "x", "y"), 9.0), left).pipelines[1] == again
 
 
-def test_threads_of_one_process_are_workers_all_the_same() -> None:
+def test_threads_of_one_process_are_listed_as_workers() -> None:
     made = SupervisorState.of([(0,)], helpers=(), rules=FaultPolicy()).after(Started(0), 1.0)
-    told = {0: StatusReply(1.0, [row(rank) for rank in range(4)])}
-    snapshot = build_snapshot((process(0),), made, told, now=1.0, command="train.py", seconds=1.0)
+    replies = {0: StatusReply(1.0, [row(rank) for rank in range(4)])}
+    snapshot = build_snapshot((process(0),), made, replies, now=1.0, command="train.py", seconds=1.0)
     assert [(each.pipeline, each.stage) for each in snapshot.workers] == [(0, 0), (0, 1), (1, 0), (1, 1)]
     assert states(snapshot) == ["training", "training"]
 
 
-def test_a_sight_is_the_same_after_its_journey() -> None:
+def test_snapshot_round_trips_through_json() -> None:
     snapshot = replace(poll(job_state(), {rank: row(rank) for rank in range(4)}), notes=((3.0, "said"),))
     assert JobSnapshot.from_values(json.loads(json.dumps(snapshot.to_values()))) == snapshot
 
 
-# --- how it is shown
+# --- rendering
 
 
 def test_the_table_of_a_small_job() -> None:
@@ -195,7 +195,7 @@ def test_the_table_of_a_small_job() -> None:
 
 
 def large(pipelines: int, stages: int, *, lost: int) -> JobSnapshot:
-    """Of which all pipelines train but one, the higher their number the faster."""
+    """Return a snapshot in which all pipelines but `lost` train, faster with rising number."""
     return JobSnapshot(
         command="python3 train_resnet.py " + "--and-so-on " * 20,
         seconds=1e6,
@@ -228,32 +228,32 @@ def test_every_job_fits_a_terminal_of_80_by_24(pipelines: int, stages: int) -> N
     assert all(line.endswith(" GB") for line in rows), "no column falls off the edge"
 
 
-def test_colours_change_no_letter_and_mark_who_was_lost() -> None:
+def test_colours_keep_the_text_and_mark_lost_pipelines() -> None:
     snapshot = large(16, 1, lost=11)
     text = coloured(snapshot, width=80, height=24)
     assert text.plain.splitlines() == render_lines(snapshot, width=80, height=24)
     assert [text.plain[span.start : span.end] for span in text.spans if span.style == COLOURS["lost"]] == ["11 lost"]
 
 
-def test_what_is_left_out_is_no_slower_than_what_is_shown() -> None:
+def test_omitted_rows_are_no_slower_than_shown_ones() -> None:
     snapshot = large(256, 4, lost=200)
     rows, more = select_rows(snapshot, 10)
     assert [row.pipeline.number for row in rows] == [*range(8), 200]
     assert more == "and 247 more (training), none slower than these"
 
 
-def test_nothing_that_a_job_says_becomes_part_of_the_page() -> None:
+def test_job_text_is_escaped_in_html() -> None:
     snapshot = replace(large(2, 1, lost=1), command="<script>x</script>", notes=((1.0, "<b>"),), progress="<i>")
     assert not re.search(r"<script>x|<b>|<i>", render_body(snapshot))
     assert render_body(snapshot) in page(snapshot)
 
 
-# --- the way there
+# --- job discovery and polling
 
 
 @contextmanager
-def window(folder: Path, snapshot: JobSnapshot) -> Iterator[StatusClient]:
-    """A launcher whose job always looks like this."""
+def attached_client(folder: Path, snapshot: JobSnapshot) -> Iterator[StatusClient]:
+    """Serve a fixed snapshot as a launcher would, and yield a client that is attached to it."""
     private = folder / "heturun-x"
     private.mkdir(mode=0o700)
     opened = StatusServer(private, {"pid": os.getpid(), "command": "train.py"}, snapshot.to_values)
@@ -265,9 +265,9 @@ def window(folder: Path, snapshot: JobSnapshot) -> Iterator[StatusClient]:
         opened.close()
 
 
-def test_a_job_is_found_by_its_user_and_told_apart_from_dead_ones(tmp_path: Path) -> None:
+def test_discovery_finds_the_users_live_jobs_and_skips_dead_ones(tmp_path: Path) -> None:
     snapshot = poll(job_state(), {})
-    with window(tmp_path, snapshot) as client:
+    with attached_client(tmp_path, snapshot) as client:
         assert client.poll() == snapshot
         assert (tmp_path / "heturun-x" / "window.json").stat().st_mode & 0o077 == 0
         (job,) = find_jobs([str(tmp_path)])
@@ -290,10 +290,10 @@ def test_a_job_is_found_by_its_user_and_told_apart_from_dead_ones(tmp_path: Path
             older.poll()
 
 
-def test_who_does_not_answer_is_not_asked_again() -> None:
-    """A frozen process holds up one look, and finds one question when it wakes up."""
+def test_unresponsive_process_is_not_polled_again() -> None:
+    """A frozen process delays one poll only, and finds a single request when it resumes."""
 
-    class Line:
+    class FakeChannel:
         def __init__(self) -> None:
             self.asked = 0
 
@@ -302,7 +302,7 @@ def test_who_does_not_answer_is_not_asked_again() -> None:
             if self is awake:
                 threading.Thread(target=poller.record_reply, args=(0, [{"asked": self.asked}])).start()
 
-    poller, awake, frozen = StatusPoller(), Line(), Line()
+    poller, awake, frozen = StatusPoller(), FakeChannel(), FakeChannel()
     poller.connected(0, awake)  # type: ignore[arg-type]
     assert poller.poll(within_s=60.0)[0].rows == [{"asked": 1}]
     poller.connected(1, frozen)  # type: ignore[arg-type]
@@ -335,8 +335,8 @@ def served(client: StatusClient, host: str = "127.0.0.1") -> Iterator[PageServer
         server.server_close()
 
 
-def test_the_page_is_for_those_who_know_its_token(tmp_path: Path) -> None:
-    with window(tmp_path, large(2, 2, lost=1)) as client, served(client) as server:
+def test_page_requires_its_token(tmp_path: Path) -> None:
+    with attached_client(tmp_path, large(2, 2, lost=1)) as client, served(client) as server:
         status, text = get(server.url)
         assert status == 200 and "<main>" in text
         status, text = get(server.url.replace("/?", "/now?"))
@@ -346,14 +346,14 @@ def test_the_page_is_for_those_who_know_its_token(tmp_path: Path) -> None:
         assert client.job.key.hex() not in server.url
 
 
-def test_a_page_that_is_served_at_all_addresses_is_at_one_that_browsers_can_open(tmp_path: Path) -> None:
-    with window(tmp_path, large(2, 2, lost=1)) as client, served(client, "0.0.0.0") as server:
+def test_page_bound_to_all_addresses_has_the_hostname_in_its_url(tmp_path: Path) -> None:
+    with attached_client(tmp_path, large(2, 2, lost=1)) as client, served(client, "0.0.0.0") as server:
         here = f"http://{socket.gethostname()}:"
         assert server.url.startswith(here) and get(server.url.replace(here, "http://127.0.0.1:"))[0] == 200
 
 
 def test_the_page_ends_with_the_job(tmp_path: Path) -> None:
-    with window(tmp_path, large(2, 2, lost=1)) as client, served(client) as server:
+    with attached_client(tmp_path, large(2, 2, lost=1)) as client, served(client) as server:
         client.close()  # as the launcher's end would
         assert get(server.url)[0] == 410
         assert server.shared.over.is_set()
@@ -362,9 +362,9 @@ def test_the_page_ends_with_the_job(tmp_path: Path) -> None:
 @pytest.mark.integration
 @pytest.mark.skipif(CHROMIUM is None, reason="no chromium here (Debian's package chromium)")
 def test_a_browser_shows_the_page_and_keeps_it_up_to_date(tmp_path: Path) -> None:
-    """The middle is asked for again: what the browser has in the end is newer than what the page came with."""
+    """The page fetches its body again, so the browser ends up with a newer snapshot than it loaded."""
     snapshot = large(4, 2, lost=2)
-    with window(tmp_path, snapshot) as client, served(client) as server:
+    with attached_client(tmp_path, snapshot) as client, served(client) as server:
         looked = iter(range(1000))
         server.shared.poll = lambda: replace(snapshot, command=f"look {next(looked)}")  # type: ignore[method-assign]
         picture = Path(os.environ.get("HETURUN_SCREENSHOT", tmp_path / "page.png"))
@@ -375,7 +375,7 @@ def test_a_browser_shows_the_page_and_keeps_it_up_to_date(tmp_path: Path) -> Non
 
 
 def browse(url: str, folder: Path, *options: str) -> str:
-    """What a page has become after 2.5 s, of the browser's own time."""
+    """Return the page's DOM after 2.5 s of the browser's virtual time."""
     assert CHROMIUM is not None
     command = [CHROMIUM, "--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={folder / 'profile'}"]
     command += ["--window-size=1200,700", "--virtual-time-budget=2500", *options, url]
@@ -386,7 +386,7 @@ def browse(url: str, folder: Path, *options: str) -> str:
 
 
 class Launcher:
-    """A launcher that looks whenever the bar moves."""
+    """A fake launcher that polls the worker's status at every progress update."""
 
     def __init__(self) -> None:
         self.values: dict[str, str] = {}
@@ -411,23 +411,23 @@ class Launcher:
         self.tell = tell
 
 
-def test_a_worker_that_trains_says_how_it_does(tmp_path: Path) -> None:
+def test_training_worker_reports_its_status(tmp_path: Path) -> None:
     launcher = Launcher()
     train(tiny_settings(tmp_path), tiny_task(), join_world(None, timeout_s=60, directory=ROOT, control=launcher))
     launcher.rows.append(launcher.tell())
     made = SupervisorState.of([(0,)], helpers=(), rules=FaultPolicy()).after(Started(0), 1.0)
-    sights = [
+    snapshots = [
         build_snapshot((process(0),), made, {0: StatusReply(1.0, [row])}, now=1.0, command="", seconds=1.0)
         for row in launcher.rows
     ]
-    assert [states(snapshot) for snapshot in sights] == [*[["training"]] * (len(sights) - 1), ["paused"]]
-    assert [row["updates"] for row in launcher.rows[:-1]] == list(range(1, len(sights)))
-    (worker,) = sights[-1].workers
+    assert [states(snapshot) for snapshot in snapshots] == [*[["training"]] * (len(snapshots) - 1), ["paused"]]
+    assert [row["updates"] for row in launcher.rows[:-1]] == list(range(1, len(snapshots)))
+    (worker,) = snapshots[-1].workers
     assert worker.loss is not None and (worker.memory_bytes or 0) > 1e6
 
 
 @pytest.mark.integration
-def test_top_finds_a_job_and_prints_what_its_processes_say(tmp_path: Path) -> None:
+def test_top_finds_a_job_and_prints_its_workers_status(tmp_path: Path) -> None:
     words = row(0, device="cpu", together=[0], live=[0])
     code = f"""from pipeline.cluster.launcher_client import LauncherClient
 control = LauncherClient.from_environment()
@@ -450,7 +450,7 @@ time.sleep(100)"""
 @pytest.mark.integration
 @thorough
 def test_top_shows_a_job_that_trains(tmp_path: Path) -> None:
-    """Speeds, partners and losses of real workers."""
+    """Checks the throughput, peers and losses of real workers."""
     folder = tmp_path / "tmp"
     folder.mkdir()
     values = {"placement": "1x2", "partition": even_cut(1), "sync": "preduce", "epochs": 100}
@@ -459,7 +459,7 @@ def test_top_shows_a_job_that_trains(tmp_path: Path) -> None:
     environment = clean_environment(TMPDIR=str(folder))
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env=environment) as job:
         try:
-            snapshot = in_full_swing(folder, job)
+            snapshot = wait_until_training(folder, job)
             top = [*HETURUN, "top", str(job.pid), "--once"]  # there may be others on this machine
             shown = subprocess.run(top, capture_output=True, text=True, env=environment, timeout=60).stdout
         finally:
@@ -469,8 +469,8 @@ def test_top_shows_a_job_that_trains(tmp_path: Path) -> None:
     assert re.search(r"(?m)^1 training +0  localhost:cpu .* ms .* [MG]B$", shown), shown
 
 
-def in_full_swing(folder: Path, job: subprocess.Popen[bytes]) -> JobSnapshot:
-    """The job when all its workers have a speed, a partner and a loss."""
+def wait_until_training(folder: Path, job: subprocess.Popen[bytes]) -> JobSnapshot:
+    """Poll until every worker reports throughput, a peer and a loss; return that snapshot."""
     deadline, snapshot = time.monotonic() + 120, None
     while time.monotonic() < deadline:
         assert job.poll() is None, "it ended"

@@ -1,4 +1,4 @@
-"""heturun plan: nobody finds a faster way by trying everything, and what cannot be better is left out."""
+"""`heturun plan`: the search matches brute force, models memory and links, and prints a command that runs."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ FLUSHED = Strategy("1f1b", 4, "allreduce", True, Footprint(1, 1, 1))
 
 
 def blocks_of(seconds: Sequence[float], *, speed: float = 1.0, parts: int = 1) -> tuple[BlockCost, ...]:
-    """Blocks that take so long with a whole batch on a device of speed 1, and keep more where they take longer."""
+    """Return costs of blocks that take `seconds` per whole batch on a device of speed 1."""
     return tuple(
         BlockCost(
             f"b{number}", each / 3 / speed / parts, each * 2 / 3 / speed / parts, 100 // parts, 40, 200 // parts, 60
@@ -62,7 +62,7 @@ def problem(
     memory: Sequence[float] = (),
     hosts: int = 1,
 ) -> Problem:
-    """A device for every speed, in turn on so many hosts; devices of equal speed and memory are of one kind."""
+    """Build a problem with one device per speed, spread over `hosts`; equal speed and memory make one kind."""
     memory_limit = memory or [inf] * len(speeds)
     kinds = list(dict.fromkeys(zip(speeds, memory_limit, strict=True)))
     parts = {strategy.microbatches for strategy in strategies}
@@ -86,8 +86,8 @@ def problem(
 # --- the search
 
 
-def all_seats(devices: int) -> Iterator[Assignment]:
-    """Every layout of some of these devices; pipelines have no order."""
+def all_assignments(devices: int) -> Iterator[Assignment]:
+    """Yield every layout of a subset of the devices, ignoring the order of pipelines."""
     for stages in range(1, devices + 1):
         for pipelines in range(1, devices // stages + 1):
             for numbers in permutations(range(devices), stages * pipelines):
@@ -96,12 +96,12 @@ def all_seats(devices: int) -> Iterator[Assignment]:
                     yield tuple(zip(*columns, strict=True))
 
 
-def by_trying_everything(asked: Problem) -> float:
-    """Batches a second of the fastest plan there is; a pipeline takes as long as its slowest stage, step by step."""
+def brute_force(asked: Problem) -> float:
+    """Return the best batches per second by exhaustive search; a pipeline runs at its slowest stage's speed."""
     fastest, blocks = 0.0, asked.num_blocks
     tables = {strategy: CostTables(asked, strategy) for strategy in asked.strategies}
     seen = set()
-    for assignment in all_seats(len(asked.devices)):
+    for assignment in all_assignments(len(asked.devices)):
         kinds = tuple(sorted(zip(*([asked.devices[number][1] for number in row] for row in assignment), strict=True)))
         if kinds in seen:
             continue
@@ -132,23 +132,23 @@ def by_trying_everything(asked: Problem) -> float:
     st.sampled_from([(FAIR,), (FREE,), (FLUSHED,), (FLUSHED, FREE)]),
     st.sampled_from([inf, 900.0, 1500.0]),
 )
-def test_nobody_finds_a_faster_plan_by_trying_everything(
+def test_search_matches_brute_force(
     seconds: list[int], speeds: list[float], strategies: tuple[Strategy, ...], memory_limit: float
 ) -> None:
     asked = problem(seconds, speeds, strategies, memory=[memory_limit * speed for speed in speeds])
     found = search(asked)
-    assert (found[0].batches_per_s if found else 0.0) == pytest.approx(by_trying_everything(asked))
+    assert (found[0].batches_per_s if found else 0.0) == pytest.approx(brute_force(asked))
 
 
 @pytest.mark.parametrize("strategy", [FAIR, FREE])
 def test_six_devices_and_eight_blocks_are_searched_exactly(strategy: Strategy) -> None:
-    """Too small for the whole model, or for half of it: devices have to work together."""
+    """Devices are too small for the whole model, or for half of it, so they must form pipelines."""
     asked = problem([5, 1, 4, 2, 2, 7, 3, 3], [1, 1, 1.5, 2, 2, 2], [strategy], memory=[1400] * 3 + [2100] * 3)
-    assert search(asked)[0].batches_per_s == pytest.approx(by_trying_everything(asked))
+    assert search(asked)[0].batches_per_s == pytest.approx(brute_force(asked))
 
 
-def hand_made(policy: str) -> Assignment:
-    """HetPipe's policies for four hosts A to D of four devices, A the fastest: what each pipeline is made of."""
+def hetpipe_layout(policy: str) -> Assignment:
+    """Return the layout of a HetPipe allocation policy for four hosts A to D (A fastest) of four devices each."""
     a, b, c, d = (range(first, first + 4) for first in (0, 4, 8, 12))
     pipelines = {
         "node": [a, b, c, d],
@@ -159,8 +159,8 @@ def hand_made(policy: str) -> Assignment:
 
 
 @pytest.mark.parametrize("between_hosts_s", [0.0, 3.0])
-def test_nobody_draws_a_faster_layout_by_hand(between_hosts_s: float) -> None:
-    """HetPipe's policies with the best cut of each, where no device holds the model alone."""
+def test_search_is_at_least_as_fast_as_hetpipe_policies(between_hosts_s: float) -> None:
+    """Each policy gets its best partition. No device can hold the whole model."""
 
     def message_s(source: str, to: str, num_bytes: float) -> float:
         return between_hosts_s * (source != to) + 1e-9 * num_bytes
@@ -169,7 +169,7 @@ def test_nobody_draws_a_faster_layout_by_hand(between_hosts_s: float) -> None:
     asked = problem([3, 1, 2, 4, 2, 2, 1, 3, 2, 2, 4, 1], speeds, [FREE], memory=[4500] * 16, hosts=4)
     asked = replace(asked, message_s=message_s)
     best = search(asked)[0].batches_per_s
-    drawn = {policy: best_partition(asked, FREE, hand_made(policy)) for policy in ("node", "equal", "hybrid")}
+    drawn = {policy: best_partition(asked, FREE, hetpipe_layout(policy)) for policy in ("node", "equal", "hybrid")}
     assert all(cut is not None and 0 < cut.batches_per_s <= best * (1 + 1e-9) for cut in drawn.values()), (best, drawn)
 
 
@@ -178,7 +178,7 @@ def test_nobody_draws_a_faster_layout_by_hand(between_hosts_s: float) -> None:
     [FAIR, FREE, FLUSHED, replace(FREE, footprint=Footprint(1, 6, 2)), replace(FLUSHED, footprint=Footprint(1, 1, 9))],
 )
 @pytest.mark.parametrize("recompute", [False, True])
-def test_memory_is_never_underrated_and_not_by_much_overrated(strategy: Strategy, recompute: bool) -> None:
+def test_memory_bound_is_conservative_and_within_30_percent(strategy: Strategy, recompute: bool) -> None:
     asked = replace(problem([3, 1, 2, 4, 2, 2], [1.0], [strategy]), recompute=recompute)
     counts, blocks = (2, 1, 3), asked.kinds[0].costs[strategy.microbatches]
     needs = CostTables(asked, strategy).needs(3, replicas=2)
@@ -198,8 +198,8 @@ def test_memory_is_never_underrated_and_not_by_much_overrated(strategy: Strategy
         assert exact <= needs[worker, start, end] <= 1.3 * exact
 
 
-def test_a_plan_knows_that_a_tied_parameter_crosses_the_link_twice_in_every_update() -> None:
-    """Its gradient one way, its new value the other: `simulate` knew that, and `plan` did not."""
+def test_tied_parameter_crosses_the_link_twice_per_update() -> None:
+    """Its gradient travels one way and its new value the other."""
     asked = problem([1e-3, 1e-3], [1.0, 1.0], [FLUSHED], hosts=2)
     two_stages, given = Proposal(FLUSHED, ((0,), (1,)), (1, 1), 0.0), settings_of("train_bert.py", [])
     slow = LinkSpeed(0.0, 1e6)
@@ -209,7 +209,7 @@ def test_a_plan_knows_that_a_tied_parameter_crosses_the_link_twice_in_every_upda
     assert given.batch_size / found.samples_per_s == pytest.approx(2.0, rel=0.02)
 
 
-def test_a_plan_knows_what_cores_lose_side_by_side_and_takes_no_card_for_them() -> None:
+def test_shared_core_overhead_applies_to_cpus_but_not_gpus() -> None:
     costs = (BlockCost("b0", 0.01, 0.02, 1000, 4000, 5000, 100),)
     measured = [DeviceCosts(Conditions("m", 32, "3x32x32", "cpu", "float32"), costs, "w0", None, SharedCores(0.0, 4e5))]
     given = settings_of("train_resnet.py", ["--batch-size", "32"])
@@ -237,7 +237,7 @@ nodes:
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A cluster of four GPUs, and a profile of resnet18 by hand: 10 ms forward and 20 ms backward a block."""
+    """Write a cluster of four GPUs and a synthetic resnet18 profile (10 ms forward, 20 ms backward per block)."""
     model = make_model("resnet18", num_classes=10, stem="cifar", image_size=32)
     costs = tuple(BlockCost(block.name, 0.01, 0.02, 1000, 4000, 5000, 100) for block in model.blocks)
     save_profile(tmp_path / "p.json", Profile(Conditions(model.name, 32, "3x32x32", "cpu", "float32"), costs))
@@ -247,15 +247,15 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_a_plan_is_a_table_a_device_list_and_a_command_that_runs(
+def test_plan_prints_a_table_a_device_list_and_a_runnable_command(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """All-reduce goes at the pace of the slowest, so that one of four GPUs is better left out."""
+    """All-reduce runs at the speed of the slowest replica, so the plan leaves out one of the four GPUs."""
     train = ["python3", "train_resnet.py", "--batch-size", "32", "--profile", "p.json", "--sync", "allreduce"]
     assert main(["plan", "-c", "c.yml", "--", *train]) == 0
-    said = capsys.readouterr().out
-    assert "left out, since it is faster without: w1:gpu1" in said and "its devices compute" in said
-    command = shlex.split(said.splitlines()[-1])
+    output = capsys.readouterr().out
+    assert "left out, since it is faster without: w1:gpu1" in output and "its devices compute" in output
+    command = shlex.split(output.splitlines()[-1])
     layout = load_placement(command[command.index("--placement") + 1], directory=folder)
     assert {str(device) for row in layout.rows for device in row} == {"w0:gpu0", "w0:gpu1", "w1:gpu0"}
     assert "--profile" not in command and command.count("--sync") == 1
@@ -273,12 +273,14 @@ def test_a_schedule_that_has_a_synchroniser_of_its_own_is_kept(
     assert capsys.readouterr().err == "heturun: plan does not support teams; plan without --team 2\n"
 
 
-def test_ways_that_the_command_rules_out_are_left_out(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Replicas that average weights would scale their losses differently; and one micro-batch is not the usual four."""
+def test_strategies_that_conflict_with_the_command_are_skipped(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """fp16 rules out weight averaging (loss scales would differ), and --microbatches 1 overrides the default 4."""
     train = ["train_resnet.py", "--batch-size", "32", "--profile", "p.json", "--pipeline", "1f1b"]
     assert main(["plan", "-c", "c.yml", "--", *train, "--amp", "fp16", "--microbatches", "1"]) == 0
-    said = capsys.readouterr().out
-    assert "preduce" not in said and said.endswith(" --microbatches 1\n")
+    output = capsys.readouterr().out
+    assert "preduce" not in output and output.endswith(" --microbatches 1\n")
 
 
 @pytest.mark.parametrize("command", ["plan", "simulate"])
@@ -298,17 +300,17 @@ def test_a_profile_of_another_model_with_blocks_of_the_same_names_is_refused(
 def test_placement_auto_is_the_best_plan(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     train = ["train_resnet.py", "--batch-size", "32", "--profile", "p.json", "--preduce", "--placement", "auto"]
     assert main(["-c", "c.yml", "--dry-run", "true", *train]) == 0
-    said = capsys.readouterr().out
-    assert "layouts: out/plan.py" in said and "--sync preduce" in said and said.count(" worker ") >= 3
+    output = capsys.readouterr().out
+    assert "layouts: out/plan.py" in output and "--sync preduce" in output and output.count(" worker ") >= 3
 
 
-def test_a_device_that_nobody_knows_needs_a_speed(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unprofiled_device_needs_a_speed(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "c.yml").write_text(CLUSTER.replace(", speed: 1}", "}"))
     assert main(["plan", "-c", "c.yml", "--profile", "p.json", "--", "train_resnet.py", "--batch-size", "32"]) == 2
     assert "w1:gpu0 is a old, but the profile has only cpu; give it a speed" in capsys.readouterr().err
 
 
-def test_where_a_gpu_was_measured_a_plan_has_gpus_though_the_cluster_file_does_not_name_any() -> None:
+def test_host_profiled_on_a_gpu_is_planned_with_gpus() -> None:
     costs = (BlockCost("b0", 0.01, 0.02, 1000, 4000, 5000, 100),)
     measured = [
         DeviceCosts(Conditions("m", 32, "3x32x32", device, "float32"), costs, host)
@@ -319,7 +321,7 @@ def test_where_a_gpu_was_measured_a_plan_has_gpus_though_the_cluster_file_does_n
     assert [str(device) for device, _ in devices] == ["w0:gpu0", "w0:gpu1", "w1:cpu0", "w1:cpu1"]
 
 
-def test_memory_is_what_its_owner_says_or_what_was_measured_and_workers_on_cores_share_it() -> None:
+def test_device_memory_is_declared_or_measured_and_shared_by_cpu_workers() -> None:
     costs = (BlockCost("b0", 0.01, 0.02, 1000, 4000, 5000, 100),)
     measured = [
         DeviceCosts(Conditions("m", 32, "3x32x32", device, "float32"), costs, host, memory)

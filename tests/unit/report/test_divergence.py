@@ -1,4 +1,4 @@
-"""When a loss that is no number ends a run."""
+"""The divergence check (--nan): when non-finite losses end a run."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ NAN, INF = math.nan, math.inf
 
 
 def warnings(policy: str, *losses: float) -> list[str]:
-    watch = DivergenceCheck(policy)
-    return [said for update, loss in enumerate(losses, 1) if (said := watch.see(update, loss)) is not None]
+    check = DivergenceCheck(policy)
+    return [message for update, loss in enumerate(losses, 1) if (message := check.see(update, loss)) is not None]
 
 
 def test_a_few_losses_in_a_row_end_the_run_and_the_first_of_them_is_named() -> None:
@@ -26,27 +26,29 @@ def test_a_few_losses_in_a_row_end_the_run_and_the_first_of_them_is_named() -> N
         warnings("stop", 1.0, NAN, 2.0, INF, NAN, NAN)
 
 
-def test_single_ones_are_let_pass() -> None:
+def test_isolated_non_finite_losses_are_tolerated() -> None:
     assert warnings("stop", 1.0, NAN, NAN, 2.0, INF, -INF, 3.0) == []
 
 
-def test_a_warning_is_said_once_a_row() -> None:
-    said = warnings("warn", *[NAN] * 50, 1.0, *[NAN] * 50)
-    assert len(said) == 2 and "since update 1 " in said[0] and "since update 52 " in said[1]
+def test_warn_logs_once_per_streak() -> None:
+    message = warnings("warn", *[NAN] * 50, 1.0, *[NAN] * 50)
+    assert len(message) == 2 and "since update 1 " in message[0] and "since update 52 " in message[1]
 
 
 def test_off_is_silent() -> None:
     assert warnings("off", *[NAN] * 50) == []
 
 
-def test_a_run_that_diverges_ends_in_one_line_long_before_a_line_is_due(tmp_path: Path) -> None:
+def test_diverging_run_stops_before_the_first_progress_line(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="the training has diverged"):
         run_here(tmp_path, learning_rate=1e30, warmup_epochs=0.0, epochs=50, disp_batches=10_000)
     rows = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
     assert rows[0]["nan"] == "stop" and not any(row["event"] == "window" for row in rows)
 
 
-def test_a_run_may_go_on_and_its_summary_is_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_run_continues_under_warn_and_its_summary_is_valid_json(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     run_here(tmp_path, learning_rate=1e30, warmup_epochs=0.0, epochs=2, nan="warn")
     assert capsys.readouterr().out.count("warning: the loss is not finite any more") == 1
 

@@ -1,4 +1,4 @@
-"""Log lines to the letter, sums that wait, and the files they go to."""
+"""Metrics logging: exact log formats, deferred reads of tensors, and the JSON Lines and TensorBoard writers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.helpers.log_capture import logged_lines
 pytestmark = pytest.mark.forkable
 
 
-def test_the_lines_are_the_references_to_the_letter() -> None:
+def test_log_lines_match_sdpipe_exactly() -> None:
     assert training_line(100, 390) == "Training 100 epoch, each epoch runs 390 iteration"
     resnet, bert = Classification().wording, BertPretraining().wording
     said = resnet.train.format(epoch=3, loss=1.23456, acc=0.5, lr=0.01, seconds=12.34567)
@@ -34,7 +34,7 @@ def test_the_lines_are_the_references_to_the_letter() -> None:
     assert said == "0 TRAIN loss 10.5000  lm 9.8000e+00 ns 7.0000e-01 lr 1.0000e-05, time 2.0000"
 
 
-def test_the_speed_line_is_mxnets() -> None:
+def test_speed_line_matches_mxnet() -> None:
     line = speed_line(0, 20, samples_per_s=1234.567, shown=Classification().wording.window.format(acc=0.25))
     assert line == "Epoch[0] Batch [20]\tSpeed: 1234.57 samples/sec\taccuracy=0.250000"
     assert io_line(40, samples_per_s=99.0) == "Batch [40]\tSpeed: 99.00 samples/sec"
@@ -58,20 +58,20 @@ def test_berts_loss_is_the_mean_over_masked_words_plus_the_mean_over_pairs() -> 
     assert BertPretraining().means(sums) == {"loss": 9.75, "lm": 9.0, "ns": 0.75, "acc": 0.5, "ns_acc": 0.25}
 
 
-def test_where_nothing_was_masked_words_cost_nothing() -> None:
+def test_masked_lm_loss_is_zero_without_masked_tokens() -> None:
     sums = {"lm": 0.0, "masked": 0.0, "ns": 3.0, "samples": 4.0, "correct": 0.0, "ns_correct": 1.0}
     assert BertPretraining().means(sums)["loss"] == 0.75
 
 
 @pytest.mark.parametrize("criterion", [Classification(top_k=(1, 5)), BertPretraining(), EmulatedCriterion()])
-def test_every_line_of_a_criterion_follows_from_its_means_also_of_nothing(criterion: Criterion) -> None:
+def test_criterion_templates_format_nan_means_of_empty_sums(criterion: Criterion) -> None:
     means = criterion.means({})
     assert "loss" in means and all(math.isnan(value) for value in means.values())
     for template in criterion.wording:
         assert "nan" in template.format(epoch=0, lr=0.1, seconds=1.0, **means)
 
 
-def test_an_emulated_run_says_no_accuracy() -> None:
+def test_emulated_run_logs_no_accuracy() -> None:
     with logged_lines() as said:
         log = MetricsLogger(EmulatedCriterion())
         log.window(epoch=0, batch=4, update=4, sums={"loss": 3.0, "samples": 2.0}, samples=2, seconds=1.0, lr=0.1)
@@ -82,12 +82,12 @@ def test_an_emulated_run_says_no_accuracy() -> None:
 
 def test_an_epoch_without_batches_has_a_line_and_no_error() -> None:
     with logged_lines() as said:
-        kept = Kept()
-        log = MetricsLogger(Classification(), writers=(kept,))
+        recorder = RecordingWriter()
+        log = MetricsLogger(Classification(), writers=(recorder,))
         log.epoch(epoch=2, update=30, sums={}, lr=0.1, seconds=0.5)
         log.window(epoch=2, batch=1, update=30, sums={}, samples=0, seconds=0.5, lr=0.1)
         assert said[0] == "2 TRAIN loss nan acc nan lr 1.00e-01, time 0.5000"
-        assert kept.events[0][1]["samples"] == 0.0 and "Speed: 0.00 samples/sec" in said[1]
+        assert recorder.events[0][1]["samples"] == 0.0 and "Speed: 0.00 samples/sec" in said[1]
 
 
 def test_a_window_reads_nothing_until_it_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,7 +102,7 @@ def test_a_window_reads_nothing_until_it_is_taken(monkeypatch: pytest.MonkeyPatc
     assert window.take().sums() == {}
 
 
-def test_a_window_nobody_takes_stays_small() -> None:
+def test_unread_window_holds_a_bounded_number_of_tensors() -> None:
     window = Window(limit=8)
     for number in range(20):
         window.add(loss=torch.tensor(float(number)), samples=1)
@@ -117,7 +117,7 @@ def test_a_window_takes_numbers_and_one_element_tensors_alike() -> None:
     assert window.take().columns == {"loss": [1.5, 2.5]}
 
 
-def test_the_loss_of_an_update_is_that_of_all_who_have_said_theirs_and_old_updates_are_settled() -> None:
+def test_update_loss_averages_all_reports_and_old_updates_are_finalised() -> None:
     losses = Losses(Classification().means, open_updates=2)
     for update in range(1, 6):
         losses.add(update, {"loss": 2.0 * update, "samples": 2.0, "correct": 0.0})
@@ -126,8 +126,8 @@ def test_the_loss_of_an_update_is_that_of_all_who_have_said_theirs_and_old_updat
     assert len(losses._open) == 2
 
 
-def test_a_very_long_curve_forgets_every_second_point_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All of it goes into every checkpoint."""
+def test_long_curve_is_downsampled(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The whole curve is stored in every checkpoint, so its length is bounded."""
     monkeypatch.setattr("pipeline.report.metrics_logger.MAX_POINTS", 100)
     losses = Losses(Classification().means, open_updates=1)
     for update in range(1, 1001):
@@ -137,7 +137,7 @@ def test_a_very_long_curve_forgets_every_second_point_now_and_then(monkeypatch: 
     assert all(update == loss for update, loss in points)
 
 
-class Kept:
+class RecordingWriter:
     def __init__(self) -> None:
         self.events: list[tuple[str, dict]] = []
         self.closed = False
@@ -154,10 +154,10 @@ def rows_of(*losses: float) -> WindowValues:
     return WindowValues({"loss": [2 * loss for loss in losses], "correct": [1.0] * len(losses), "samples": count})
 
 
-def test_a_run_says_each_event_once_and_keeps_the_curve() -> None:
+def test_logger_emits_each_event_once_and_keeps_the_curve() -> None:
     with logged_lines() as said:
-        kept = Kept()
-        log = MetricsLogger(Classification(), writers=(kept,))
+        recorder = RecordingWriter()
+        log = MetricsLogger(Classification(), writers=(recorder,))
         log.go_on(10)
         log.start(1, 4)
         log.window(
@@ -175,8 +175,8 @@ def test_a_run_says_each_event_once_and_keeps_the_curve() -> None:
             "0 EVAL  loss 0.5000 acc 0.5000",
         ]
         assert log.curve == [(11, 4), (12, 3)] and log.validations == [(14, 0.5)]
-        assert [event for event, _ in kept.events] == ["start", "window", "train", "validation"] and kept.closed
-        window = kept.events[1][1]
+        assert [event for event, _ in recorder.events] == ["start", "window", "train", "validation"] and recorder.closed
+        window = recorder.events[1][1]
         assert (window["samples_per_s"], window["step_s"], window["bubble"], window["samples"]) == (4.0, 0.5, 0.25, 8)
 
 
@@ -190,7 +190,7 @@ def test_a_bert_run_has_its_own_lines() -> None:
         assert said[1] == "0 TRAIN loss 4.5000  lm 4.0000e+00 ns 5.0000e-01 lr 1.0000e-04, time 1.0000"
 
 
-def test_json_lines_are_readable_while_the_run_goes_on_and_hold_no_nan(tmp_path: Path) -> None:
+def test_json_lines_are_flushed_immediately_and_contain_no_nan(tmp_path: Path) -> None:
     path = tmp_path / "new" / "metrics.jsonl"
     writer = JsonLines(path)
     writer.write("window", {"loss": math.nan, "acc": 0.5, "update": 3})
@@ -202,13 +202,13 @@ def test_json_lines_are_readable_while_the_run_goes_on_and_hold_no_nan(tmp_path:
     assert path.read_text() == ""
 
 
-def test_a_metrics_file_that_cannot_be_written_is_the_users_mistake(tmp_path: Path) -> None:
+def test_unwritable_metrics_file_is_a_usage_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(UserError, match=r"--metrics .*file/m.jsonl: cannot be written"):
         JsonLines(tmp_path / "file" / "m.jsonl")
 
 
-def test_tensorboard_has_the_references_tags(tmp_path: Path) -> None:
+def test_tensorboard_has_sdpipes_tags(tmp_path: Path) -> None:
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     directory = tmp_path / run_name("mine", now=datetime(2024, 1, 2))
@@ -228,7 +228,7 @@ def test_tensorboard_has_the_references_tags(tmp_path: Path) -> None:
     assert {"Performance/step_s", "Performance/memory_bytes", "Performance/lr", "Performance/acc"} < set(scalars)
 
 
-def test_tensorboard_has_everything_that_is_said_of_a_bert_and_the_settings(tmp_path: Path) -> None:
+def test_tensorboard_has_all_bert_metrics_and_the_settings(tmp_path: Path) -> None:
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     criterion = BertPretraining()
@@ -240,15 +240,15 @@ def test_tensorboard_has_everything_that_is_said_of_a_bert_and_the_settings(tmp_
     log.close()
     events = EventAccumulator(str(tmp_path))
     events.Reload()
-    for room in ("Train", "Validation"):
+    for prefix in ("Train", "Validation"):
         for name, value in criterion.means(sums).items():
-            (point,) = events.Scalars(f"{room}/{name}")
+            (point,) = events.Scalars(f"{prefix}/{name}")
             assert (point.step, point.value) == (1, pytest.approx(value))
     text = events.Tensors("settings/text_summary")[0].tensor_proto.string_val[0].decode()
     assert "| adam_eps | 1e-07 |" in text and "| model | bert-base |" in text
 
 
-def test_the_histogram_of_groups_has_a_bar_a_size_however_often_there_were_groups(tmp_path: Path) -> None:
+def test_group_size_histogram_is_built_from_counts(tmp_path: Path) -> None:
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     board = TensorBoard(tmp_path)
@@ -261,7 +261,7 @@ def test_the_histogram_of_groups_has_a_bar_a_size_however_often_there_were_group
     assert sum(histogram.bucket) == 4e12 and histogram.sum == 14e12
 
 
-def test_what_mixing_did_in_an_epoch_is_not_what_it_did_in_all() -> None:
+def test_mixing_statistics_are_differenced_per_epoch() -> None:
     first = {"groups_of_2": 6, "groups_of_3": 2, "waited_s": 1.0, "mixed_bytes": 10.0, "distance": 0.5, "partner": 2.25}
     then = {"groups_of_2": 6, "groups_of_3": 4, "waited_s": 1.5, "mixed_bytes": 15.0, "distance": 0.1, "partner": 2.4}
     assert mixed_since({}, first) == first
@@ -271,7 +271,7 @@ def test_what_mixing_did_in_an_epoch_is_not_what_it_did_in_all() -> None:
     assert mixed_since(then, then)["partner"] == 0.0
 
 
-def test_a_run_without_a_name_is_called_by_the_time() -> None:
+def test_run_name_defaults_to_the_timestamp() -> None:
     assert run_name("", now=datetime(2024, 1, 2, 3, 4, 5)) == "2024-01-02_03-04-05"
     assert run_name("mine", now=datetime(2024, 1, 2, 3, 4, 5)) == "mine"
 

@@ -1,4 +1,4 @@
-"""The summary in numbers and text, and pictures with something in them."""
+"""The end-of-run summary: totals, the text table, the files written and their plots."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.helpers.log_capture import logged_lines
 
 
 def spans_of(pipeline: int, stage: int, picture: str, *, start: float) -> tuple[Span, ...]:
-    """The spans of `F0:2 RA1:3`, in milliseconds."""
+    """Build consecutive spans from text such as `F0:2 RA1:3`, with durations in milliseconds."""
     spans = []
     for word in picture.split():
         action, length = word.split(":")
@@ -38,7 +38,7 @@ def spans_of(pipeline: int, stage: int, picture: str, *, start: float) -> tuple[
 
 def reports() -> list[RankReport]:
     """Two pipelines of two stages under 1f1b with two micro-batches, in the wrong order; pipeline 1 is half as fast."""
-    pictures = {
+    timelines = {
         0: "L0:1 F0:10 SA0:.5 L1:1 F1:10 SA1:.5 RG0:8 B0:20 RG1:3 B1:20 R1:4 U1:3",
         1: "RA0:12 L0:1 F0:10 B0:20 SG0:1 RA1:.5 L1:.5 F1:10 B1:20 SG1:1 R1:4 U1:3",
     }
@@ -48,7 +48,7 @@ def reports() -> list[RankReport]:
             spans = tuple(
                 span
                 for step in range(2)
-                for span in spans_of(pipeline, stage, pictures[stage], start=1e9 + 0.083 * step + pipeline * 0.002)
+                for span in spans_of(pipeline, stage, timelines[stage], start=1e9 + 0.083 * step + pipeline * 0.002)
             )
             made.append(
                 RankReport(
@@ -68,19 +68,19 @@ def reports() -> list[RankReport]:
     return made
 
 
-def test_a_report_travels_as_json() -> None:
+def test_report_round_trips_through_json() -> None:
     for report in reports():
         assert RankReport.from_values(json.loads(json.dumps(report.to_values()))) == report
 
 
-def test_the_job_is_as_fast_as_its_pipelines_together_not_its_stages() -> None:
+def test_total_throughput_sums_over_pipelines_not_stages() -> None:
     whole = totals(reports())
     assert whole["samples_per_s"] == 100.0 + 50.0
     assert whole["seconds"] == 20.0 and whole["bytes_sent"] == 80_000_000 and whole["peak_bytes"] == 6e9
     assert whole["busy"] + whole["bubble"] == pytest.approx(1.0)
 
 
-def test_the_table_has_a_row_per_stage_in_order_and_the_whole_below() -> None:
+def test_table_has_a_sorted_row_per_stage_and_a_total() -> None:
     text = summary_text(reports())
     lines = [line.replace("│", " ").replace("┃", " ").split() for line in text.splitlines()]
     assert [line[:3] for line in lines if line and line[0] in "01"] == [
@@ -99,7 +99,7 @@ def test_the_table_has_a_row_per_stage_in_order_and_the_whole_below() -> None:
     ("count", "text"),
     [(0, "0 B"), (999, "999 B"), (1000, "1 kB"), (1_234_567, "1.23 MB"), (2.5e13, "25 TB"), (999_999, "1 MB")],
 )
-def test_bytes_are_written_for_people(count: float, text: str) -> None:
+def test_human_bytes_formats_with_si_units(count: float, text: str) -> None:
     assert human_bytes(count) == text
 
 
@@ -114,7 +114,7 @@ def test_peak_memory_of_this_process_is_plausible() -> None:
     assert 10e6 < peak_memory_bytes("cpu") < 1e12
 
 
-def test_everything_is_written_and_said(tmp_path: Path) -> None:
+def test_write_reports_writes_all_files_and_logs_the_table(tmp_path: Path) -> None:
     with logged_lines() as said:
         curve = [(update, 4 / (1 + update)) for update in range(50)]
         drawn = {"curve": curve, "validations": [(49, 0.2)], "reached": [(2e6, 0.5), (4e6, 0.9)]}
@@ -127,7 +127,7 @@ def test_everything_is_written_and_said(tmp_path: Path) -> None:
         assert len(json.loads((tmp_path / "out" / "trace.json").read_text())["traceEvents"]) > 4 * 24
 
 
-def test_a_run_without_steps_has_a_summary_and_no_pictures(tmp_path: Path) -> None:
+def test_run_without_steps_has_a_summary_and_no_plots(tmp_path: Path) -> None:
     idle = RankReport(
         rank=0,
         host="h",
@@ -144,13 +144,13 @@ def test_a_run_without_steps_has_a_summary_and_no_pictures(tmp_path: Path) -> No
     assert [path.name for path in paths] == ["summary.txt", "summary.json"]
 
 
-def test_a_folder_that_cannot_be_written_is_one_line(tmp_path: Path) -> None:
+def test_unwritable_directory_is_a_usage_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(UserError, match=r"--out .*file/out: cannot be written \(Not a directory\)"):
         write_reports(tmp_path / "file" / "out", reports(), curve=[], validations=[])
 
 
-def test_files_are_written_before_the_table_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files_are_written_before_the_table_is_logged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def closed(line: str) -> None:
         raise BrokenPipeError("nobody reads")
 
@@ -160,7 +160,7 @@ def test_files_are_written_before_the_table_is_said(tmp_path: Path, monkeypatch:
     assert (tmp_path / "summary.txt").stat().st_size > 0 and (tmp_path / "summary.json").stat().st_size > 0
 
 
-def test_one_file_that_cannot_be_written_keeps_nobody_from_the_table_and_the_others(tmp_path: Path) -> None:
+def test_one_unwritable_file_does_not_prevent_the_other_outputs(tmp_path: Path) -> None:
     (tmp_path / "summary.json").mkdir()
     with logged_lines() as said:
         with pytest.raises(UserError, match=r"--out .*: cannot be written \(Is a directory\)"):
@@ -168,7 +168,7 @@ def test_one_file_that_cannot_be_written_keeps_nobody_from_the_table_and_the_oth
         assert "4 workers" in said[0] and (tmp_path / "loss.png").exists() and (tmp_path / "summary.txt").exists()
 
 
-def test_a_summary_of_losses_that_are_not_numbers_is_json(tmp_path: Path) -> None:
+def test_non_finite_losses_become_null_in_the_json_summary(tmp_path: Path) -> None:
     mixing = {"groups_of_2": 1, "replicas_s": 0.0, "lost": [], "distance": float("nan")}
     broken = [dataclasses.replace(report, mixing=mixing) for report in reports()]
     curve = [(1.0, 2.0), (2.0, float("nan")), (3.0, float("inf"))]
@@ -229,12 +229,12 @@ def test_losses_are_drawn_with_and_without_a_validation(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-def test_a_report_is_made_without_importing_what_draws_it() -> None:
+def test_summary_module_imports_neither_torch_nor_plotting_libraries() -> None:
     code = "import sys, pipeline.report.summary; print({'torch', 'matplotlib', 'rich'} & set(sys.modules))"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "set()\n"
 
 
-def test_the_summary_says_how_replicas_were_kept_together() -> None:
+def test_summary_reports_synchronisation_statistics() -> None:
     mixing = {"groups_of_1": 1, "groups_of_4": 9, "replicas_s": 0.5, "lost": [2]}
     mixing |= {"mixed_bytes": 2_000_000, "payload_bytes": 1_900_000}
     mixed = [dataclasses.replace(report, mixing=mixing, seconds=10.0) for report in reports()]

@@ -1,4 +1,4 @@
-"""Lines and curves of a run: one meaning of a window and of a speed, whoever trains how fast, and however many do."""
+"""`TrainingLog`: progress lines and loss curves mean the same for synchronous and elastic jobs of any size."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from tests.helpers.tiny_task import tiny_settings
 BATCH = 8
 
 
-class Watch:
-    """A clock that somebody else moves."""
+class FakeClock:
+    """A fake clock that the test sets."""
 
     now_s = 0.0
 
@@ -40,8 +40,8 @@ def collect_lines() -> Iterator[None]:
         yield
 
 
-class Desk:
-    """A journal, what it says, and a clock."""
+class Harness:
+    """A `TrainingLog` with its logged lines, a fake clock, and a fake exchange with other pipelines."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class Desk:
         **values: Any,
     ) -> None:
         self.said = LINES[-1]
-        self.watch, self.add = Watch(), add
+        self.watch, self.add = FakeClock(), add
         self.told_to_others: list[Any] = []
         self.from_others: list[Any] = []
         settings = tiny_settings(folder, metrics=None, batch_size=BATCH, microbatches=None, pipeline="dp", **values)
@@ -67,7 +67,7 @@ class Desk:
             "clock": self.watch, "own_writer": own_writer,
         }  # fmt: skip
         listeners = AsynchronousExchange(self, lambda: is_logging_rank) if elastic else SynchronousExchange(add)
-        length = BATCH if elastic else 2 * BATCH  # of a ticket: of one pipeline, or of both
+        length = BATCH if elastic else 2 * BATCH  # samples per global batch index: of one pipeline, or of both
         self.journal = TrainingLog(
             settings,
             self.step_schedule,
@@ -116,100 +116,100 @@ def test_a_line_is_due_when_a_multiple_within_an_epoch_was_passed(
     assert line_due(before, before + more, every=every, per_epoch=per_epoch) == expected
 
 
-def test_lines_come_every_so_many_batches_and_count_all_pipelines_whatever_goes_into_an_update(tmp_path: Path) -> None:
-    """Two pipelines, the other of which is right half as often; a batch takes a second."""
+def test_progress_lines_count_batches_and_cover_all_pipelines_under_accumulation(tmp_path: Path) -> None:
+    """Of two pipelines, the other has half the accuracy. A batch takes one second."""
 
     def add(mine: dict[str, float]) -> dict[str, float]:
         return {name: value * (1.5 if "correct" in name else 2.0) for name, value in mine.items()}
 
-    desk = Desk(tmp_path, elastic=False, add=add, accumulate=3, disp_batches=4)
-    desk.journal.begin(0, 0)
+    harness = Harness(tmp_path, elastic=False, add=add, accumulate=3, disp_batches=4)
+    harness.journal.begin(0, 0)
     for batches, in_it in ((3, 3), (6, 3), (9, 3), (10, 1)):
-        desk.watch.now_s = float(batches)
-        desk.journal.updated(batches, batches - 1, sums(in_it))
+        harness.watch.now_s = float(batches)
+        harness.journal.updated(batches, batches - 1, sums(in_it))
     speed = 2 * BATCH
-    assert desk.lines() == [(6, speed, 0.375), (9, speed, 0.375), (10, speed, 0.375)]
-    assert desk.journal.log.curve == [(1, 2.0), (2, 2.0), (3, 2.0), (4, 2.0)]
-    assert "0 TRAIN loss 2.0000 acc 0.3750" in desk.said[-1]
+    assert harness.lines() == [(6, speed, 0.375), (9, speed, 0.375), (10, speed, 0.375)]
+    assert harness.journal.log.curve == [(1, 2.0), (2, 2.0), (3, 2.0), (4, 2.0)]
+    assert "0 TRAIN loss 2.0000 acc 0.3750" in harness.said[-1]
 
 
-def test_the_speed_of_replicas_that_do_as_much_as_they_can_is_of_all_of_them(tmp_path: Path) -> None:
-    """This one does a third of the tickets, two to an update; a ticket takes a second."""
-    desk = Desk(tmp_path, elastic=True, accumulate=2, disp_batches=4)
-    desk.journal.begin(0, 0)
-    desk.from_others.append(rows(1.0, 1.0, right=0.0))
-    for batch_index in (5, 11, 17):  # with three pipelines: the calendar's batches 2, 4 and 6
-        desk.watch.now_s = batch_index + 1.0
-        desk.journal.updated(batch_index // 3 + 1, batch_index, sums(2))
-    assert desk.lines() == [(4, BATCH, pytest.approx(0.5 * 4 / 6, abs=1e-6))]
-    assert desk.journal.log.curve == [(1, 2.0), (2, 2.0)], "the last update is read when a line is due"
+def test_elastic_throughput_covers_all_replicas(tmp_path: Path) -> None:
+    """This replica trains a third of the global batches, two per update. A global batch takes one second."""
+    harness = Harness(tmp_path, elastic=True, accumulate=2, disp_batches=4)
+    harness.journal.begin(0, 0)
+    harness.from_others.append(rows(1.0, 1.0, right=0.0))
+    for batch_index in (5, 11, 17):  # with three pipelines: batches 2, 4 and 6 of the step schedule
+        harness.watch.now_s = batch_index + 1.0
+        harness.journal.updated(batch_index // 3 + 1, batch_index, sums(2))
+    assert harness.lines() == [(4, BATCH, pytest.approx(0.5 * 4 / 6, abs=1e-6))]
+    assert harness.journal.log.curve == [(1, 2.0), (2, 2.0)], "the last update is read when a line is due"
 
 
-def test_a_resumed_elastic_run_does_not_count_what_was_done_before(tmp_path: Path) -> None:
-    desk = Desk(tmp_path, elastic=True, disp_batches=2)
-    desk.journal.begin(4, 8)
+def test_resumed_elastic_throughput_excludes_earlier_batches(tmp_path: Path) -> None:
+    harness = Harness(tmp_path, elastic=True, disp_batches=2)
+    harness.journal.begin(4, 8)
     for batch_index in range(8, 16):  # two pipelines
-        desk.watch.now_s += 1.0
-        desk.journal.updated(batch_index // 2 + 1, batch_index, sums())
-    assert {speed for _, speed, _ in desk.lines()} == {BATCH} and len(desk.lines()) == 2
+        harness.watch.now_s += 1.0
+        harness.journal.updated(batch_index // 2 + 1, batch_index, sums())
+    assert {speed for _, speed, _ in harness.lines()} == {BATCH} and len(harness.lines()) == 2
 
 
-def test_who_joins_late_does_not_count_what_the_others_did_meanwhile(tmp_path: Path) -> None:
-    desk = Desk(tmp_path, elastic=True, disp_batches=2)
-    desk.journal.begin(0, None)
-    desk.journal.joined()
+def test_late_joiner_throughput_excludes_batches_before_it_joined(tmp_path: Path) -> None:
+    harness = Harness(tmp_path, elastic=True, disp_batches=2)
+    harness.journal.begin(0, None)
+    harness.journal.joined()
     for batch_index in range(6, 14):
-        desk.watch.now_s += 1.0
-        desk.journal.updated(batch_index // 2 + 1, batch_index, sums())
-    assert {speed for _, speed, _ in desk.lines()} == {BATCH}
+        harness.watch.now_s += 1.0
+        harness.journal.updated(batch_index // 2 + 1, batch_index, sums())
+    assert {speed for _, speed, _ in harness.lines()} == {BATCH}
 
 
-def test_the_last_line_of_an_epoch_counts_all_tickets_and_hears_all_that_was_told(tmp_path: Path) -> None:
-    desk: Desk
+def test_last_line_of_an_epoch_includes_all_batches_and_reports(tmp_path: Path) -> None:
+    harness: Harness
 
     def add(mine: dict[str, float]) -> dict[str, float]:
-        desk.from_others.append(rows(10.0, right=0.0, loss=4.0))  # what was told before the sum was given
+        harness.from_others.append(rows(10.0, right=0.0, loss=4.0))  # a report that arrives before the sum returns
         return mine
 
-    desk = Desk(tmp_path, elastic=True, add=add, disp_batches=100)
-    desk.journal.begin(0, 0)
-    desk.watch.now_s = 19.0
-    desk.journal.updated(10, 18, sums())
-    desk.watch.now_s = 20.0
-    desk.journal.stopped(10, 20, {"groups_of_2": 4.0}, pipeline=0, samples=8.0)
-    assert desk.lines() == [(10, BATCH, 0.25)]
-    assert desk.journal.log.curve == [(10, 3.0)], "the mean over both pipelines"
+    harness = Harness(tmp_path, elastic=True, add=add, disp_batches=100)
+    harness.journal.begin(0, 0)
+    harness.watch.now_s = 19.0
+    harness.journal.updated(10, 18, sums())
+    harness.watch.now_s = 20.0
+    harness.journal.stopped(10, 20, {"groups_of_2": 4.0}, pipeline=0, samples=8.0)
+    assert harness.lines() == [(10, BATCH, 0.25)]
+    assert harness.journal.log.curve == [(10, 3.0)], "the mean over both pipelines"
 
 
-def test_tickets_at_the_end_of_which_nothing_was_heard_get_no_line_of_their_own(tmp_path: Path) -> None:
-    """Its loss would be no number, which looks like a training that has diverged."""
-    desk = Desk(tmp_path, elastic=True, disp_batches=10)
-    desk.journal.begin(0, 0)
-    desk.watch.now_s = 19.0
-    desk.journal.updated(10, 18, sums())
-    desk.watch.now_s = 20.0
-    desk.journal.stopped(10, 20, {}, pipeline=0, samples=8.0)
-    assert desk.lines() == [(10, BATCH, 0.5)]
+def test_trailing_batches_without_reports_get_no_line(tmp_path: Path) -> None:
+    """The loss of such a line would be NaN, which looks like divergence."""
+    harness = Harness(tmp_path, elastic=True, disp_batches=10)
+    harness.journal.begin(0, 0)
+    harness.watch.now_s = 19.0
+    harness.journal.updated(10, 18, sums())
+    harness.watch.now_s = 20.0
+    harness.journal.stopped(10, 20, {}, pipeline=0, samples=8.0)
+    assert harness.lines() == [(10, BATCH, 0.5)]
 
 
-def test_who_does_not_speak_tells_what_it_has_done(tmp_path: Path) -> None:
-    desk = Desk(tmp_path, elastic=True, is_logging_rank=False, disp_batches=2)
-    desk.journal.begin(0, 0)
+def test_non_logging_rank_sends_its_metrics(tmp_path: Path) -> None:
+    harness = Harness(tmp_path, elastic=True, is_logging_rank=False, disp_batches=2)
+    harness.journal.begin(0, 0)
     for batch_index in range(3):
-        desk.journal.updated(batch_index + 1, batch_index, sums(loss=float("inf") if batch_index else 2.0))
-    (told,) = desk.told_to_others
+        harness.journal.updated(batch_index + 1, batch_index, sums(loss=float("inf") if batch_index else 2.0))
+    (told,) = harness.told_to_others
     assert [update for update, _ in told] == [1.0, 2.0]
     assert told[0][1]["loss"] == 16.0 and told[1][1]["loss"] is None, "JSON has no word for it"
 
 
-def test_a_stop_without_any_work_is_no_error(tmp_path: Path) -> None:
-    desk = Desk(tmp_path, elastic=True)
-    desk.journal.begin(0, 0)
-    desk.journal.stopped(10, 20, {}, pipeline=0, samples=0.0)
-    assert desk.said[-1].startswith("0 TRAIN loss nan")
+def test_sync_point_without_work_is_no_error(tmp_path: Path) -> None:
+    harness = Harness(tmp_path, elastic=True)
+    harness.journal.begin(0, 0)
+    harness.journal.stopped(10, 20, {}, pipeline=0, samples=0.0)
+    assert harness.said[-1].startswith("0 TRAIN loss nan")
 
 
-def test_a_script_hears_what_its_own_pipeline_has_trained_whoever_speaks(tmp_path: Path) -> None:
+def test_script_writer_gets_its_pipelines_metrics_on_a_non_logging_rank(tmp_path: Path) -> None:
     class Script:
         heard: ClassVar[list[tuple[str, Any]]] = []
 
@@ -221,8 +221,8 @@ def test_a_script_hears_what_its_own_pipeline_has_trained_whoever_speaks(tmp_pat
     def add(mine: dict[str, float]) -> dict[str, float]:
         return {name: value * (1.5 if "correct" in name else 2.0) for name, value in mine.items()}
 
-    desk = Desk(tmp_path, elastic=False, is_logging_rank=False, add=add, disp_batches=10, own_writer=Script())
-    desk.journal.begin(0, 0)
+    harness = Harness(tmp_path, elastic=False, is_logging_rank=False, add=add, disp_batches=10, own_writer=Script())
+    harness.journal.begin(0, 0)
     for batch in range(10):
-        desk.journal.updated(batch + 1, batch, sums())
+        harness.journal.updated(batch + 1, batch, sums())
     assert Script.heard[-2:] == [("pipeline", 0.5), ("train", 0.375)]

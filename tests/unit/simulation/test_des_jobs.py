@@ -1,4 +1,4 @@
-"""Whole jobs on a virtual clock: laws that no random job breaks, and what waiting for each other costs uneven ones."""
+"""Discrete-event simulation of whole jobs: invariants under random faults, and the cost of stragglers."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from tests.conftest import thorough
 
 
 @pytest.mark.parametrize("part", [0, *(pytest.param(part, marks=thorough) for part in range(1, 6))])
-def test_no_random_job_breaks_a_law(part: int) -> None:
-    """Fifty jobs per part; `make search` looks at ten thousand."""
+def test_random_jobs_keep_all_invariants(part: int) -> None:
+    """Checks fifty jobs per part; `make search` checks ten thousand."""
     for seed in range(part * 50, part * 50 + 50):
         violation = first_violation(random_case(seed))
         assert not violation, f"{violation}\npython -m pipeline.simulation.fuzz.jobs --job '{random_case(seed).text()}'"
 
 
-ONCE_WRONG = {
+REGRESSIONS = {
     "who came late waited for a meeting that the only one who was to have it did not live to see": (
         '{"seed": 700, "sync": "choco", "stages": 3, "pipelines": 3, "samples": 45, "delay_s": 0.005, '
         '"faults": [[0.0645, "killed", 1, 0, 0.0], [0.135, "frozen", 2, 0, 1.2], [0.014, "frozen", 1, 2, 1.2], '
@@ -119,9 +119,9 @@ ONCE_WRONG = {
 }
 
 
-@pytest.mark.parametrize("story", ONCE_WRONG)
-def test_what_went_wrong_once_goes_right(story: str) -> None:
-    assert not first_violation(Case.read(ONCE_WRONG[story]))
+@pytest.mark.parametrize("story", REGRESSIONS)
+def test_regression_cases_keep_all_invariants(story: str) -> None:
+    assert not first_violation(Case.read(REGRESSIONS[story]))
 
 
 @pytest.mark.parametrize("seed", [7000639, 7001093, 7001122, 7001265, 31013092])
@@ -155,13 +155,13 @@ def test_a_transfer_during_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("seeds", [range(10), pytest.param(range(10, 40), marks=thorough)])
-def test_a_job_goes_the_same_way_again(seeds: range) -> None:
+def test_simulation_is_deterministic(seeds: range) -> None:
     for seed in seeds:
         first, second = (JobRun(random_case(seed).job).run(LONGEST_S) for _ in range(2))
         assert first.footprint() == second.footprint()
 
 
-def test_a_job_is_written_down_and_read_again() -> None:
+def test_case_round_trips_through_text() -> None:
     for seed in range(100):
         case = random_case(seed)
         assert Case.read(case.text()) == case
@@ -169,7 +169,7 @@ def test_a_job_is_written_down_and_read_again() -> None:
 
 
 def test_stages_that_keep_replicas_waiting_never_deadlock() -> None:
-    """Every stage has to hold some until others come, and the news of it is late."""
+    """Every stage has to hold some replicas until others arrive, while notifications are delayed."""
     slow = ("slow:pipeline=0,factor=2", "slow:pipeline=1,factor=5", "random:probability=0.3,seconds=0.01")
     for seed in range(60):
         rules = {"connect_within": 1 + seed % 2, "max_group": 2}
@@ -179,7 +179,7 @@ def test_stages_that_keep_replicas_waiting_never_deadlock() -> None:
 
 
 class Weightless(FakeWeights):
-    """The stage in the middle has no weights: it is all activations and pooling."""
+    """Leaves the middle stage without weights, as if it had only activations and pooling."""
 
     def __init__(self, seed: int, stage: int, pipeline: int) -> None:
         super().__init__(seed, stage, pipeline)
@@ -202,15 +202,15 @@ def test_a_stage_may_have_no_weights(sync: str) -> None:
     )
 
 
-def test_nothing_can_be_made_small_and_checked() -> None:
-    """What two bits leave out is still to come at the end, so that the weights are not those of all updates."""
+def test_weightless_stage_works_with_compression_and_staleness_checks() -> None:
+    """Compressing an empty stage works. The 2-bit residual is unapplied at the end, so only the mean check fails."""
     served = partial(ParameterServerClient, compressor=TwoBit(0.5), rules={"compressor": "2bit:0.5"})
     case = without_weights(Case.of(sync="hetpipe", stages=3), sync=lambda: HetPipe(served(), checks=True))
     assert first_violation(case).startswith("the mean of stage 0 is")
 
 
-def test_what_breaks_a_law_is_made_small(capsys: pytest.CaptureFixture[str]) -> None:
-    """Say that every killed pipeline broke one: stages, late messages and other misfortunes have no part in it."""
+def test_failing_case_is_shrunk(capsys: pytest.CaptureFixture[str]) -> None:
+    """If any kill counted as a failure, shrinking must drop the extra stages, delays and other faults."""
 
     def fails(case: Case) -> bool:
         return any(fault.kind == "killed" for fault in case.job.faults)
@@ -224,14 +224,14 @@ def test_what_breaks_a_law_is_made_small(capsys: pytest.CaptureFixture[str]) -> 
     assert stopped.value.code == 0 and capsys.readouterr().out == "all invariants hold\n"
 
 
-# --- what it costs
+# --- the cost of stragglers
 
 FORWARD_S, BACKWARD_S = 0.001, 0.002
 STEP_S = FORWARD_S + BACKWARD_S
 
 
 def uneven(hetero: str, timing: Timing = "background", **rules: Any) -> JobRun:
-    """Four replicas with 100 batches each, if they are equal."""
+    """Run partial reduce on four replicas, which get 100 batches each if they are equally fast."""
     job = VirtualJob(
         sync=lambda: PartialReduce(timing=timing),
         pipelines=4,
@@ -252,14 +252,14 @@ def ideal_s(slowness: Sequence[float]) -> float:
 
 
 def memberships(run: JobRun) -> tuple[float, float]:
-    """Mean group size, and the part of all requests that were answered by a group of one."""
+    """Return the mean group size, and the fraction of requests that got a group of one."""
     sizes = run.scheduler.sizes
     total = sum(size * times for size, times in sizes.items())
     return sum(size * size * times for size, times in sizes.items()) / total, sizes[1] / total
 
 
 @pytest.mark.parametrize("timing", ["blocking", "background"])
-def test_equal_replicas_meet_all_together(timing: Timing) -> None:
+def test_equally_fast_replicas_form_full_groups(timing: Timing) -> None:
     run = uneven("0", timing)
     mean, alone = memberships(run)
     assert alone <= 0.01 and mean > 3.8, run.scheduler.sizes
@@ -277,6 +277,6 @@ def test_a_slow_replica_costs_the_others_little_and_takes_part(factor: int) -> N
 
 
 def test_nobody_waits_for_replicas_that_pause_at_random() -> None:
-    """The reference's --hetero: what is usual is judged by the median, which a rare long pause does not move."""
+    """Uses SDPipe's --hetero. The typical step time is a median, which a rare long pause does not move."""
     run = uneven("random:probability=0.1,seconds=0.1", "blocking", connect_within=1000)
     assert max(worker.client.waited[JoinGroup] for worker in run.workers.values()) < 1.2 * BURST * STEP_S

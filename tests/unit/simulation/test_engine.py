@@ -1,4 +1,4 @@
-"""The virtual clock: ordinary code that waits, in an order that depends on nothing but the events."""
+"""The discrete-event engine: blocking code runs in virtual time, in a deterministic order."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from pipeline.simulation.events.engine import Engine, Machine, VirtualCondition
 
 
 def test_tasks_take_turns_and_time_jumps() -> None:
-    engine, said = Engine(), list[tuple[float, str]]()
+    engine, log = Engine(), list[tuple[float, str]]()
 
     def worker(name: str, seconds: float) -> None:
         for _ in range(3):
             engine.sleep(seconds)
-            said.append((engine.now, name))
+            log.append((engine.now, name))
 
     for name, seconds in (("a", 2.0), ("b", 3.0)):
         engine.spawn(Machine(name), lambda name=name, seconds=seconds: worker(name, seconds))  # type: ignore[misc]
     engine.run()
-    assert said == [(2, "a"), (3, "b"), (4, "a"), (6, "b"), (6, "a"), (9, "b")]
+    assert log == [(2, "a"), (3, "b"), (4, "a"), (6, "b"), (6, "a"), (9, "b")]
 
 
-def test_a_result_is_waited_for_in_the_midst_of_a_call() -> None:
+def test_future_blocks_a_task_until_it_is_resolved() -> None:
     engine, got = Engine(), list[Any]()
     answer, failure = engine.future(), engine.future()
 
@@ -38,14 +38,14 @@ def test_a_result_is_waited_for_in_the_midst_of_a_call() -> None:
     assert got == [(41, 5.0), (KeyError, 7.0)]
 
 
-def test_what_is_killed_does_nothing_more_and_what_is_frozen_does_it_later() -> None:
-    engine, said = Engine(), list[tuple[float, str]]()
+def test_killed_task_stops_and_frozen_task_continues_after_thaw() -> None:
+    engine, log = Engine(), list[tuple[float, str]]()
     killed, frozen = Machine("killed"), Machine("frozen")
 
     def worker(name: str) -> None:
         while engine.now < 4:
             engine.sleep(1.0)
-            said.append((engine.now, name))
+            log.append((engine.now, name))
 
     for machine in (killed, frozen):
         engine.spawn(machine, lambda name=machine.name: worker(name))  # type: ignore[misc]
@@ -53,10 +53,10 @@ def test_what_is_killed_does_nothing_more_and_what_is_frozen_does_it_later() -> 
     engine.at(1.5, lambda: engine.freeze(frozen))
     engine.at(3.5, lambda: engine.thaw(frozen))
     engine.run()
-    assert said == [(1, "killed"), (1, "frozen"), (3.5, "frozen"), (4.5, "frozen")]
+    assert log == [(1, "killed"), (1, "frozen"), (3.5, "frozen"), (4.5, "frozen")]
 
 
-def test_a_condition_wakes_all_or_lets_the_time_pass() -> None:
+def test_condition_wait_ends_on_notify_or_timeout() -> None:
     engine, got = Engine(), list[tuple[float, bool]]()
     changed = VirtualCondition(engine)
 
@@ -72,7 +72,7 @@ def test_a_condition_wakes_all_or_lets_the_time_pass() -> None:
     assert engine.now == 3.0
 
 
-def test_a_task_that_runs_ahead_causes_things_at_its_own_time_and_never_goes_back() -> None:
+def test_task_that_runs_ahead_schedules_at_its_local_time_and_never_goes_back() -> None:
     engine, seen = Engine(), list[tuple[str, float]]()
     engine.allows_run_ahead, answer = True, engine.future()
 

@@ -1,4 +1,4 @@
-"""heturun simulate: what it predicts follows from formulas where there are any, and from laws where there are none."""
+"""`heturun simulate`: predictions match closed-form results where those exist, and obey bounds elsewhere."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from pipeline.sync.registry import SYNCHRONISERS
 
 FORWARD_S, BACKWARD_S = 0.01, 0.02
 STEP_S = FORWARD_S + BACKWARD_S
-OF_BOTH = "--emulate 10,20 --batch-size 8 --momentum 0 --max-steps"
+EMULATED = "--emulate 10,20 --batch-size 8 --momentum 0 --max-steps"
 
 
 def predicted(words: str, placement: Placement, **more: Any) -> Prediction:
@@ -46,7 +46,7 @@ def predicted(words: str, placement: Placement, **more: Any) -> Prediction:
 
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b", "interleaved"])
 @pytest.mark.parametrize(("workers", "microbatches"), [(1, 3), (2, 4), (4, 4), (4, 16)])
-def test_a_flushed_batch_takes_what_the_papers_say(schedule: str, workers: int, microbatches: int) -> None:
+def test_flushing_schedules_match_the_makespan_formula(schedule: str, workers: int, microbatches: int) -> None:
     """W workers with V stages each and M micro-batches: (V M + W - 1) (f + b), where messages cost nothing."""
     several = 2 if schedule == "interleaved" else 1
     batches = 3
@@ -72,9 +72,9 @@ def test_a_flushed_batch_takes_what_the_papers_say(schedule: str, workers: int, 
     assert makespan == pytest.approx(batches * (several * microbatches + workers - 1) * STEP_S, abs=1e-9)
 
 
-def test_all_reduce_goes_at_the_pace_of_the_slowest() -> None:
-    even = predicted(f"{OF_BOTH} 40 --pipeline dp", grid(1, 4))
-    uneven = predicted(f"{OF_BOTH} 40 --pipeline dp --hetero slow:pipeline=3,factor=3", grid(1, 4))
+def test_all_reduce_runs_at_the_speed_of_the_slowest_replica() -> None:
+    even = predicted(f"{EMULATED} 40 --pipeline dp", grid(1, 4))
+    uneven = predicted(f"{EMULATED} 40 --pipeline dp --hetero slow:pipeline=3,factor=3", grid(1, 4))
     assert even.samples_per_s == pytest.approx(4 * 8 / STEP_S, rel=0.01)
     assert uneven.samples_per_s == pytest.approx(even.samples_per_s / 3, rel=0.01)
     assert uneven.waited == pytest.approx(3 / 4 * 2 / 3, abs=0.02), "three of four wait two thirds of the time"
@@ -82,7 +82,7 @@ def test_all_reduce_goes_at_the_pace_of_the_slowest() -> None:
 
 def test_partial_reduce_hands_a_slow_replica_less_to_do() -> None:
     found = predicted(
-        f"{OF_BOTH} 60 --pipeline dp --preduce --overlap-sync --hetero slow:pipeline=3,factor=3", grid(1, 4)
+        f"{EMULATED} 60 --pipeline dp --preduce --overlap-sync --hetero slow:pipeline=3,factor=3", grid(1, 4)
     )
     ideal = (3 + 1 / 3) * 8 / STEP_S
     assert 0.9 * ideal < found.samples_per_s <= ideal
@@ -93,7 +93,7 @@ def test_partial_reduce_hands_a_slow_replica_less_to_do() -> None:
 @pytest.mark.parametrize("sync", ["preduce", "adpsgd", "d_psgd", "hetpipe"])
 def test_pipelines_that_leave_and_come_back_do_less(sync: str) -> None:
     """Two of four are away for two thirds of the time."""
-    words = f"{OF_BOTH} 200 --pipeline {'hetpipe' if sync == 'hetpipe' else 'dp'} --sync {sync} --hetero"
+    words = f"{EMULATED} 200 --pipeline {'hetpipe' if sync == 'hetpipe' else 'dp'} --sync {sync} --hetero"
     away = "+".join(f"away:pipeline={pipeline},stays={{stays}},lasts=0.6" for pipeline in (2, 3))
     there, leaving = (predicted(f"{words} {away.format(stays=stays)}", grid(1, 4)) for stays in (1e9, 0.3))
     assert there.samples_per_s == pytest.approx(predicted(f"{words} 0", grid(1, 4)).samples_per_s, rel=0.05)
@@ -106,23 +106,23 @@ def test_pipelines_that_leave_and_come_back_do_less(sync: str) -> None:
         assert sum(done) >= 4 * 200, "what was lost is done again"
 
 
-def test_the_last_pipeline_is_known_by_its_name() -> None:
+def test_last_selects_the_last_pipeline() -> None:
     by_name, by_number = (
-        predicted(f"{OF_BOTH} 9 --hetero slow:pipeline={p},factor=3", grid(1, 4)) for p in ("last", 3)
+        predicted(f"{EMULATED} 9 --hetero slow:pipeline={p},factor=3", grid(1, 4)) for p in ("last", 3)
     )
     assert by_name == by_number
 
 
-def test_a_job_that_would_end_with_a_pipeline_is_not_predicted() -> None:
+def test_preemption_without_an_elastic_synchroniser_is_rejected() -> None:
     with pytest.raises(UserError, match="with --sync allreduce the job then ends; choose another synchroniser"):
-        predicted(f"{OF_BOTH} 9 --hetero spot", grid(1, 4))
+        predicted(f"{EMULATED} 9 --hetero spot", grid(1, 4))
 
 
 @pytest.mark.parametrize("sync", ["allreduce", "preduce"])
 def test_a_predicted_run_leaves_the_trace_that_a_real_one_does(
     sync: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    words = f"{OF_BOTH} 30 --placement 2x2 --sync {sync} --hetero slow:pipeline=1,factor=3 --trace {tmp_path}"
+    words = f"{EMULATED} 30 --placement 2x2 --sync {sync} --hetero slow:pipeline=1,factor=3 --trace {tmp_path}"
     assert main(["simulate", "--json", "--", "train_resnet.py", *words.split()]) == 0
     found = json.loads(capsys.readouterr().out)
     assert main(["trace", str(tmp_path)]) == 0
@@ -140,8 +140,8 @@ def two_hosts(stages: int = 1) -> Placement:
 
 
 @pytest.mark.parametrize("sync", ["allreduce", "preduce", "local_sgd"])
-def test_a_slow_link_carries_no_more_than_it_can(sync: str) -> None:
-    """10 MB of weights over 12.5 MB/s; either way both replicas send all of them for a mean of two."""
+def test_link_bandwidth_bounds_the_run_time(sync: str) -> None:
+    """10 MB of weights over 12.5 MB/s. With each synchroniser, both replicas send all weights per average."""
     words = f"--emulate 10,20,10 --batch-size 8 --momentum 0 --max-steps 8 --pipeline dp --sync {sync}"
     slow, quick = (predicted(f"{words} --bandwidth {rate}", two_hosts()) for rate in ("100Mbit", "100Gbit"))
     over = {(source, to): nbytes for source, to, nbytes in slow.links}
@@ -153,7 +153,7 @@ def test_a_slow_link_carries_no_more_than_it_can(sync: str) -> None:
 
 def test_activations_of_limited_links_hold_up_the_pipeline(tmp_path: Path) -> None:
     """--hetero link: a message of 1 MB in each direction takes 0.1 s, and they follow each other."""
-    profile = written(tmp_path, output_bytes=1_000_000)
+    profile = write_profile(tmp_path, output_bytes=1_000_000)
     words = "--model resnet18 --batch-size 8 --max-steps 10 --partition 5,5 --hetero link:stage=0,bandwidth=10MB"
     found = predicted(words, grid(2, 1), profile=profile)
     assert found.seconds == pytest.approx(10 * 0.1 + 0.1, rel=0.15)
@@ -162,8 +162,8 @@ def test_activations_of_limited_links_hold_up_the_pipeline(tmp_path: Path) -> No
 # --- profiles
 
 
-def written(folder: Path, *, output_bytes: int = 1000, update_s: float = 0.0, **more: Any) -> Path:
-    """A profile of resnet18 by hand: 1 ms forward and 2 ms backward a block."""
+def write_profile(folder: Path, *, output_bytes: int = 1000, update_s: float = 0.0, **more: Any) -> Path:
+    """Write a synthetic resnet18 profile: 1 ms forward and 2 ms backward per block."""
     model = make_model("resnet18", num_classes=10, stem="cifar", image_size=32)
     costs = tuple(
         BlockCost(block.name, 0.001, 0.002, output_bytes, 4000, 5000, update_s=update_s) for block in model.blocks
@@ -177,7 +177,7 @@ def test_a_command_is_predicted_by_a_profile_that_was_written_by_hand(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     link = LinkCost("w0", "w1", (1, 1_000_000), (0.001, 0.101))
-    profile = written(tmp_path, links=(link,))
+    profile = write_profile(tmp_path, links=(link,))
     options = "--placement 2x2 --pipeline 1f1b --batch-size 32 --max-steps 5"
     command = ["--", "python3", "train_resnet.py", *options.split()]
     assert main(["simulate", "--profile", str(profile), "--json", *command]) == 0
@@ -197,13 +197,13 @@ def test_a_command_is_predicted_by_a_profile_that_was_written_by_hand(
         ("--pipeline interleaved", 1, 0.004, 4 * 30 + 40),
         ("--pipeline gpipe", 2, 0.004, 5 * 15 + 20),
         ("--pipeline gpipe --recompute", 2, 0.0, 5 * (15 + 5)),
-        ("--pipeline 1f1b --recompute", 1, 0.0, 4 * 30),  # one micro-batch in flight: nothing is run again
+        ("--pipeline 1f1b --recompute", 1, 0.0, 4 * 30),  # one micro-batch in flight: nothing is recomputed
     ],
 )
-def test_updates_and_forwards_that_are_run_again_take_their_time(
+def test_update_and_recomputation_times_are_included(
     tmp_path: Path, words: str, workers: int, update_s: float, batch_ms: int
 ) -> None:
-    profile = written(tmp_path, update_s=update_s)
+    profile = write_profile(tmp_path, update_s=update_s)
     found = predicted(f"{words} --batch-size 32 --max-steps 5 --partition balanced", grid(workers, 1), profile=profile)
     assert 32 / found.samples_per_s == pytest.approx(batch_ms / 1e3, rel=0.01)
 
@@ -212,22 +212,22 @@ def test_updates_and_forwards_that_are_run_again_take_their_time(
     ("words", "pipelines", "slower"),
     [("", 1, 1.0), ("", 2, 1 + 0.1 * 0.564), ("", 8, 1 + 0.1 * 1.424), ("--sync adpsgd", 8, 1.0)],
 )
-def test_who_waits_for_unsteady_cores_goes_at_the_pace_of_the_slowest(
+def test_timing_noise_slows_synchronous_replicas_by_the_expected_maximum(
     tmp_path: Path, words: str, pipelines: int, slower: float
 ) -> None:
-    """The largest of 2 normal numbers is 0.564 standard deviations above the mean, of 8 it is 1.424."""
+    """The expected maximum of 2 standard normal variables is 0.564, and of 8 it is 1.424."""
 
     def speed(spread: float) -> float:
-        profile = written(tmp_path, cores=SharedCores(spread, 1e15))
+        profile = write_profile(tmp_path, cores=SharedCores(spread, 1e15))
         return predicted(f"{words} --batch-size 8 --max-steps 200", grid(1, pipelines), profile=profile).samples_per_s
 
     assert speed(0.0) / speed(0.1) == pytest.approx(slower, abs=0.012)
 
 
 @pytest.mark.parametrize(("pipelines", "reducing_ms"), [(1, 0), (2, 10), (4, 15)])
-def test_cores_that_add_up_gradients_do_not_compute_meanwhile(tmp_path: Path, pipelines: int, reducing_ms: int) -> None:
-    """Of 40 kB each of n replicas sends 2 (n - 1) / n, at 4 MB/s."""
-    profile = written(tmp_path, cores=SharedCores(0.0, 4e6))
+def test_cpu_reduction_does_not_overlap_with_compute(tmp_path: Path, pipelines: int, reducing_ms: int) -> None:
+    """Each of n replicas sends 2 (n - 1) / n of 40 kB, at 4 MB/s."""
+    profile = write_profile(tmp_path, cores=SharedCores(0.0, 4e6))
     found = predicted("--batch-size 8 --max-steps 5", grid(1, pipelines), profile=profile)
     assert found.seconds / 5 == pytest.approx((30 + reducing_ms) / 1e3, rel=0.01)
 
@@ -241,8 +241,8 @@ def test_replicas_exchange_a_tied_parameter_once() -> None:
     assert (costs.link_bytes(workers=1), costs.link_bytes(workers=2)) == ({}, {(0, 1): 900})
 
 
-def test_this_machine_may_be_given_as_for_a_run(capsys: pytest.CaptureFixture[str]) -> None:
-    command = ["--", "train_resnet.py", *OF_BOTH.split(), "4", "--placement", "1x4", "--pipeline", "dp"]
+def test_simulate_checks_the_layout_against_the_worker_count(capsys: pytest.CaptureFixture[str]) -> None:
+    command = ["--", "train_resnet.py", *EMULATED.split(), "4", "--placement", "1x4", "--pipeline", "dp"]
     assert main(["simulate", "-w", "4", *command]) == 0
     assert main(["simulate", "-w", "2", *command]) == 2
     assert "needs 4 workers on localhost, which has 2; give -w 4" in capsys.readouterr().err
@@ -261,29 +261,29 @@ def test_this_machine_may_be_given_as_for_a_run(capsys: pytest.CaptureFixture[st
         ("true", "nothing to simulate"),
     ],
 )
-def test_what_cannot_be_predicted_is_said_in_one_line(
+def test_invalid_simulation_is_a_one_line_error(
     words: str, violation: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["simulate", "--", *words.replace("FILE", str(written(tmp_path))).split()]) == 2
+    assert main(["simulate", "--", *words.replace("FILE", str(write_profile(tmp_path))).split()]) == 2
     error = capsys.readouterr().err
     assert violation in error and error.count("\n") == 1
 
 
 def test_pipedream_holds_a_version_of_the_weights_for_every_batch_in_flight() -> None:
-    """S - s of them on stage s, and a gradient; what it keeps of a micro-batch is little here."""
-    found = predicted(f"{OF_BOTH} 8", grid(4, 1))
+    """Stage s of S holds S - s versions and a gradient. Activations are negligible here."""
+    found = predicted(f"{EMULATED} 8", grid(4, 1))
     assert [round(worker.memory_bytes / 1e6) for worker in found.workers] == [5, 4, 3, 2]
 
 
 @pytest.mark.parametrize(("optimizer", "copies"), [("sgd", 2), ("adagrad", 3), ("rmsprop", 3), ("adamw", 4)])
-def test_what_an_optimiser_keeps_of_each_weight_is_in_the_memory(optimizer: str, copies: int) -> None:
-    """Besides the weights and a gradient; the sum of squares of Adagrad and RMSProp needs no momentum."""
-    found = predicted(f"{OF_BOTH} 8 --optimizer {optimizer}", grid(1, 1))
+def test_memory_includes_optimizer_state(optimizer: str, copies: int) -> None:
+    """`copies` includes the weights and the gradient. Adagrad and RMSProp keep squares even without momentum."""
+    found = predicted(f"{EMULATED} 8 --optimizer {optimizer}", grid(1, 1))
     assert [round(worker.memory_bytes / 1e6) for worker in found.workers] == [copies]
 
 
 def test_momenta_that_are_averaged_too_take_their_time_on_the_link() -> None:
-    words = f"{OF_BOTH} 8 --sync local_sgd --emulate 10,20,100 --optimizer adamw"
+    words = f"{EMULATED} 8 --sync local_sgd --emulate 10,20,100 --optimizer adamw"
     alone, both = (predicted(f"{words} --sync-momentum {how}", grid(1, 2)).samples_per_s for how in ("keep", "average"))
     assert both < 0.9 * alone
 
@@ -293,39 +293,39 @@ def test_momenta_that_are_averaged_too_take_their_time_on_the_link() -> None:
 
 @pytest.mark.parametrize("sync", SYNCHRONISERS)
 def test_every_synchroniser_is_predicted_by_its_own_code(sync: str) -> None:
-    """Nobody is faster than devices that always compute, or as slow as if they took turns; all batches are done."""
+    """Throughput lies between that of always-busy stages and of stages that take turns, and all batches run."""
     schedule = "hetpipe" if sync == "hetpipe" else "pipedream"
-    found = predicted(f"{OF_BOTH} 6 --sync {sync} --pipeline {schedule}", grid(2, 3))
+    found = predicted(f"{EMULATED} 6 --sync {sync} --pipeline {schedule}", grid(2, 3))
     assert 3 * 8 / STEP_S / 2 < found.samples_per_s < 3 * 8 / STEP_S
     assert sum(worker.batches for worker in found.workers if worker.stage == 0) == 3 * 6
 
 
-def test_a_star_s_middle_waits_for_its_neighbours_only() -> None:
-    assert predicted(f"{OF_BOTH} 6 --sync d_psgd --topology star", grid(1, 4)).samples_per_s > 4 * 8 / STEP_S / 2
+def test_gossip_on_a_star_keeps_over_half_the_ideal_throughput() -> None:
+    assert predicted(f"{EMULATED} 6 --sync d_psgd --topology star", grid(1, 4)).samples_per_s > 4 * 8 / STEP_S / 2
 
 
 @pytest.mark.parametrize("sync", ["ef_sgd", "dgc", "powersgd", "local_ef_sign_sgd"])
-def test_what_one_replica_works_out_for_all_takes_as_long_as_if_each_did(sync: str) -> None:
-    settings = settings_of("train_resnet.py", f"{OF_BOTH} 5 --sync {sync} --pipeline pipedream --accumulate 2".split())
+def test_memoized_synchroniser_gives_the_same_prediction(sync: str) -> None:
+    settings = settings_of("train_resnet.py", f"{EMULATED} 5 --sync {sync} --pipeline pipedream --accumulate 2".split())
     placement = grid(2, 4)
     job = build_job(settings, placement, emulated_costs(settings, placement), pace=partial(link_speed, settings, None))
     shared, alone = (predict_job(replace(job, alike=alike), placement, memory_bytes=(0, 0)) for alike in (True, False))
     assert job.alike and shared == alone
 
 
-class OneByOne(TimedRun):
-    """Every question and every answer is an event and goes through a session, as in the search for faults."""
+class UnbatchedRun(TimedRun):
+    """Simulates each request and reply as its own event through a session, as the fuzzer does."""
 
     coordinator_class, client_class = VirtualCoordinator, VirtualClient
 
 
 @pytest.mark.parametrize("delay_s", [0.0, 0.003])
 @pytest.mark.parametrize("sync", ["preduce", "local_sgd", "hetpipe"])
-def test_questions_that_travel_together_take_as_long_as_one_by_one(sync: str, delay_s: float) -> None:
-    words = f"{OF_BOTH} 12 --sync {sync} --hetero slow:pipeline=1,factor=1.7"
+def test_batched_requests_take_as_long_as_single_ones(sync: str, delay_s: float) -> None:
+    words = f"{EMULATED} 12 --sync {sync} --hetero slow:pipeline=1,factor=1.7"
     settings, layout = settings_of("train_resnet.py", words.split()), grid(2, 10)
     job = build_job(settings, layout, emulated_costs(settings, layout), pace=partial(link_speed, settings, None))
-    together, alone = (kind(replace(job, delay_s=delay_s)).run() for kind in (TimedRun, OneByOne))
+    together, alone = (kind(replace(job, delay_s=delay_s)).run() for kind in (TimedRun, UnbatchedRun))
     assert not together.unfinished() and together.engine.count < alone.engine.count
     assert together.engine.now == pytest.approx(alone.engine.now, rel=1e-9)
 
@@ -340,9 +340,9 @@ def test_questions_that_travel_together_take_as_long_as_one_by_one(sync: str, de
         "--sync ef_sgd",
     ],
 )
-def test_workers_that_run_ahead_do_everything_at_the_time_at_which_they_else_would(words: str) -> None:
-    """On two hosts whose link all pipelines share, and at paces with which no two things happen at once."""
-    settings = settings_of("train_resnet.py", f"{OF_BOTH} 12 --bandwidth 1Gbit {words}".split())
+def test_run_ahead_saves_events_without_changing_times(words: str) -> None:
+    """All pipelines share the link between two hosts. Timing noise keeps events from coinciding."""
+    settings = settings_of("train_resnet.py", f"{EMULATED} 12 --bandwidth 1Gbit {words}".split())
     layout = Placement(
         "across", tuple(tuple(rcpu(f"w{stage % 2}", 5 * stage + n) for n in range(5)) for stage in range(3))
     )
@@ -350,18 +350,18 @@ def test_workers_that_run_ahead_do_everything_at_the_time_at_which_they_else_wou
     cores = dict.fromkeys(layout.hosts, SharedCores(0.2, 1e9))
     job = replace(job, cores=cores, activation_bytes=(200_000,) * len(job.activation_bytes))
 
-    def lived(*, ahead: bool) -> tuple[int, list[float]]:
+    def run_job(*, ahead: bool) -> tuple[int, list[float]]:
         run = TimedRun(job)
         assert run.engine.allows_run_ahead
         run.engine.allows_run_ahead = ahead
         assert not run.run().unfinished()
         return run.engine.count, [each for one in run.timed_workers for each in (one.last, one.waited_s, one.batches)]
 
-    (fewer, times), (events, expected) = lived(ahead=True), lived(ahead=False)
+    (fewer, times), (events, expected) = run_job(ahead=True), run_job(ahead=False)
     assert times == pytest.approx(expected, rel=1e-9) and fewer < events
 
 
-def test_more_machines_like_these_are_faster_as_far_as_their_links_allow(tmp_path: Path) -> None:
+def test_scaling_curves_rise_with_the_number_of_pipelines(tmp_path: Path) -> None:
     settings = settings_of("train_resnet.py", ["--emulate", "10,20,1", "--batch-size", "8"])
     said: list[str] = []
 
@@ -384,7 +384,7 @@ def test_a_script_without_a_profile_has_a_remedy() -> None:
         predicted("--max-steps 3", grid(1, 2))
 
 
-def test_errors_against_real_runs_are_summed_up() -> None:
+def test_benchmark_summarises_prediction_errors() -> None:
     path = Path(__file__).resolve().parents[3] / "bench" / "simulate.py"
     spec = importlib.util.spec_from_file_location("bench_simulate", path)
     assert spec is not None and spec.loader is not None

@@ -1,4 +1,4 @@
-"""A program that is written once for many workers: each gets what would have been written for it alone."""
+"""The program cache: a program shared by many workers equals the one that each would generate itself."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ SHAPES = (
 )
 
 
-class Asked:
-    """A feed that notes how far the program had come when it was asked."""
+class RecordingFeed:
+    """A micro-batch feed that records how many actions had run when each item was requested."""
 
     def __init__(self, numbers: range) -> None:
         self.numbers, self.done = numbers, 0
@@ -36,7 +36,7 @@ class Asked:
                 yield number
 
 
-def carried_out(program_of: Program, feed: Asked) -> tuple[str, dict[int, int]]:
+def run_program(program_of: Program, feed: RecordingFeed) -> tuple[str, dict[int, int]]:
     actions = []
     for action in program_of:
         actions.append(action)
@@ -45,7 +45,7 @@ def carried_out(program_of: Program, feed: Asked) -> tuple[str, dict[int, int]]:
 
 
 def read_ahead(actions: Program, ahead: int) -> Program:
-    """As an executor does."""
+    """Yield the actions with a look-ahead buffer, as an executor does."""
     known: deque[Action] = deque()
     for action in actions:
         known.append(action)
@@ -57,8 +57,8 @@ def read_ahead(actions: Program, ahead: int) -> Program:
 @pytest.mark.parametrize("ahead", [0, 1, LOOK_AHEAD])
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 @pytest.mark.parametrize("name", ["pipedream", "1f1b", "gpipe"])
-def test_a_shared_program_is_the_one_that_each_would_have_written(shape: PipelineSpec, name: str, ahead: int) -> None:
-    """Action for action, and it asks for the next micro-batch at the same moment, whoever came further before."""
+def test_cached_program_equals_a_freshly_generated_one(shape: PipelineSpec, name: str, ahead: int) -> None:
+    """The actions and the timing of feed requests are equal, however far earlier users of the cache got."""
     first = 4 * shape.microbatches * shape.accumulate
     for worker in range(shape.workers):
 
@@ -68,6 +68,6 @@ def test_a_shared_program_is_the_one_that_each_would_have_written(shape: Pipelin
         shared = CachedProgram(write, first)
         for batches in (3, 8, 0, 5, 8, 9):
             numbers = range(first, first + batches * shape.microbatches)
-            ours, alone = Asked(numbers), Asked(numbers)
-            expected = carried_out(read_ahead(write(alone), ahead), alone)
-            assert carried_out(shared.play(ours, ahead=ahead), ours) == expected
+            ours, alone = RecordingFeed(numbers), RecordingFeed(numbers)
+            expected = run_program(read_ahead(write(alone), ahead), alone)
+            assert run_program(shared.play(ours, ahead=ahead), ours) == expected

@@ -1,4 +1,4 @@
-"""Recorded runs: clocks put together, own time, causes of waiting, and replays that agree with what they foretell."""
+"""Trace analysis: clock alignment, compute time, causes of waiting, and what-if replays."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ TRAVEL_S = 0.002
 
 
 def job(name: str, shape: PipelineSpec, count: int, pace: Mapping[WorkerId, float] | None = None) -> list[Span]:
-    """What a job does whose costs are known, as executors record it: a wait begins when its worker has come there."""
+    """Return the spans of a job with known costs. As in an executor, a wait starts when the worker reaches it."""
     pace = pace or {}
 
     def cost(pipeline: int, worker: int, action: Action) -> float:
@@ -94,17 +94,17 @@ JOBS = {
 
 @pytest.mark.parametrize("factor", [1.2, 1.5, 2.0])
 @pytest.mark.parametrize("which", JOBS)
-def test_a_replay_with_a_worker_mended_is_the_job_in_which_it_was(which: str, factor: float) -> None:
+def test_replay_without_a_slowdown_matches_the_job_without_it(which: str, factor: float) -> None:
     name, shape, count = JOBS[which]
     slow = (shape.replicas - 1, shape.workers - 1)
     history = analyse_spans(job(name, shape, count, {slow: factor}))
     assert length_s(replay(history)) == pytest.approx(length_s(job(name, shape, count, {slow: factor})))
-    mended = replay(history, Scenario(pace={slow: 1 / factor}))
-    assert length_s(mended) == pytest.approx(length_s(job(name, shape, count)), rel=1e-3)
+    improved = replay(history, Scenario(pace={slow: 1 / factor}))
+    assert length_s(improved) == pytest.approx(length_s(job(name, shape, count)), rel=1e-3)
 
 
 def timed(words: str, layout: str) -> History:
-    """What the workers of an emulated run would do, with hiccups and all; sums travel while they compute."""
+    """Simulate an emulated run, with random delays and overlapped all-reduce, and return its analysed history."""
     stages, pipelines = map(int, layout.split("x"))
     settings = settings_of("train_resnet.py", f"--batch-size 8 --momentum 0 --max-steps 60 {words}".split())
     placement = grid(stages, pipelines)
@@ -122,13 +122,16 @@ def timed(words: str, layout: str) -> History:
 
 @pytest.mark.parametrize("chance", ["random:probability=0.15,seconds=0.03", "lengths:spread=0.3"])
 @pytest.mark.parametrize("layout", ["1x4", "2x2"])
-def test_a_replay_keeps_the_hiccups_and_the_slack_between_replicas(layout: str, chance: str) -> None:
-    """A replica waits for sums that others have opened, and not for their backwards; what chance does stays."""
+def test_replay_keeps_random_delays_and_slack_between_replicas(layout: str, chance: str) -> None:
+    """A replica waits for others to start an all-reduce, not for their backward passes. Random delays are kept."""
     words = "--emulate 20,40,0.1 --pipeline pipedream --hetero"
-    history, mended = timed(f"{words} slow:pipeline=1,factor=1.5+{chance}", layout), timed(f"{words} {chance}", layout)
+    history, improved = (
+        timed(f"{words} slow:pipeline=1,factor=1.5+{chance}", layout),
+        timed(f"{words} {chance}", layout),
+    )
     assert speed(replay(history)) == pytest.approx(speed(recorded_spans(history)), rel=1e-3)
     scenario = Scenario(pace=factors_to_match_peers(history, [worker_id for worker_id in history if worker_id[0] == 1]))
-    assert speed(replay(history, scenario)) == pytest.approx(speed(recorded_spans(mended)), rel=0.02)
+    assert speed(replay(history, scenario)) == pytest.approx(speed(recorded_spans(improved)), rel=0.02)
 
 
 @pytest.mark.parametrize(
@@ -140,8 +143,8 @@ def test_a_replay_keeps_the_hiccups_and_the_slack_between_replicas(layout: str, 
         pytest.param("1x4", "--pipeline dp --sync d_psgd", marks=thorough),
     ],
 )
-def test_replicas_that_mix_weights_are_foretold_to_meet_and_share_the_work_anew(layout: str, way: str) -> None:
-    """A replay of what they did knows of a third of what HetPipe gains."""
+def test_predicted_gain_of_elastic_replicas_accounts_for_regrouping_and_rebalancing(layout: str, way: str) -> None:
+    """Replaying the recorded actions alone would predict only a third of HetPipe's gain."""
     words = f"--emulate 100,200,0.1 {way}"
     stages, pipelines = map(int, layout.split("x"))
     history = timed(f"{words} --hetero slow:pipeline=1,factor=3", layout)
@@ -156,7 +159,7 @@ def test_replicas_that_mix_weights_are_foretold_to_meet_and_share_the_work_anew(
     assert found == pytest.approx(simulated("0") / simulated("slow:pipeline=1,factor=3") - 1, abs=0.03)
 
 
-def test_own_time_finds_the_slow_worker_although_all_need_as_long() -> None:
+def test_compute_time_identifies_the_slow_worker_despite_equal_wall_times() -> None:
     history = analyse_spans(job("1f1b", PipelineSpec(stages=2, microbatches=4, replicas=2), 32, {(1, 0): 1.5}))
     walls = [entries[-1].over - entries[0].start for entries in history.values()]
     assert max(walls) < 1.1 * min(walls)
@@ -165,8 +168,8 @@ def test_own_time_finds_the_slow_worker_although_all_need_as_long() -> None:
     assert own[0, 0] == pytest.approx(32 * 0.030 + 8 * 0.001)
 
 
-def test_a_wait_is_put_down_to_whoever_was_at_work_and_nothing_is_lost() -> None:
-    """Stage 0 waits for stage 1, which waits for stage 2: that is what both have waited for."""
+def test_all_waiting_is_attributed_to_the_worker_that_was_computing() -> None:
+    """Stage 0 waits for stage 1, which waits for stage 2, so stage 2 is the cause of both waits."""
     history = analyse_spans(job("pipedream", PipelineSpec(stages=3), 40, {(0, 2): 3.0}))
     found = causes_of_waiting(history)
     waited_s = sum(entry.waited_s for entries in history.values() for entry in entries)
@@ -174,14 +177,14 @@ def test_a_wait_is_put_down_to_whoever_was_at_work_and_nothing_is_lost() -> None
     assert sum(found.values()) == pytest.approx(waited_s)
 
 
-def test_all_who_average_wait_for_the_slow_replica() -> None:
+def test_all_reduce_waiting_is_attributed_to_the_slow_replica() -> None:
     found = causes_of_waiting(analyse_spans(job("dp", PipelineSpec(stages=1, replicas=3), 10, {(2, 0): 2.0})))
     assert list(found) == [Cause((2, 0), "computes"), Cause(None, "gradients are summed over the replicas")]
     assert found[Cause((2, 0), "computes")] == pytest.approx(2 * (10 * 0.030 + 9 * 0.001)), "not for its last update"
 
 
 def test_an_average_waits_for_the_replica_that_pauses() -> None:
-    """Weights are mixed when the last of the group has come: that is no work of the others'."""
+    """Weights are averaged when the last member of the group arrives. Until then the others wait, not compute."""
     history = timed("--pipeline dp --preduce --hetero random:probability=0.1,seconds=0.5 --emulate 100,200", "1x8")
     whole_s = sum(entries[-1].over - entries[0].start for entries in history.values())
     (cause, waited_s), *_ = causes_of_waiting(history).items()
@@ -191,7 +194,7 @@ def test_an_average_waits_for_the_replica_that_pauses() -> None:
     assert planned_bubble(history) == pytest.approx(0, abs=1e-9), "those who paused have had fewer batches"
 
 
-def test_what_would_help_is_said_in_words_and_as_much_as_it_helps() -> None:
+def test_what_if_scenarios_are_named_and_ranked_by_their_gain() -> None:
     name, shape = "1f1b", PipelineSpec(stages=2, microbatches=4, replicas=2)
     history = analyse_spans(job(name, shape, 32, {(1, 0): 1.5, (1, 1): 1.5}))
     hosts = {(pipeline, stage): f"w{pipeline}" for pipeline in range(2) for stage in range(2)}
@@ -212,7 +215,7 @@ def test_the_planned_bubble_is_the_textbook_one_however_uneven_the_job_was() -> 
     assert (busy_s - updates) / 4 / (length_s(times) - updates / 4) == pytest.approx(8 / (8 + 4 - 1))
 
 
-def test_rings_that_begin_at_different_places_are_cut_to_what_all_have() -> None:
+def test_ring_buffers_are_trimmed_to_their_common_microbatches() -> None:
     spans = job("pipedream", PipelineSpec(stages=3), 30)
     torn = [span for span in spans if span.start > 0.2 + 0.1 * span.stage]
     history = analyse_spans(torn)
@@ -233,7 +236,7 @@ def report(pipeline: int, host: str, spans: Sequence[Span], **values: object) ->
     return replace(made, **values)
 
 
-def test_the_ring_holds_as_many_actions_as_it_may_and_the_last_steps_in_any_case() -> None:
+def test_recorder_keeps_the_latest_whole_steps_within_its_capacity() -> None:
     recorder = Recorder(pipeline=0, stage=0, steps=2, actions=10)
     for step in range(100):
         for action in range(3):
@@ -243,7 +246,7 @@ def test_the_ring_holds_as_many_actions_as_it_may_and_the_last_steps_in_any_case
     assert [span.action for span in recorder.spans(steps=1)] == ["F297", "F298", "F299"]
 
 
-def test_the_middle_of_the_quickest_question_tells_the_others_clock() -> None:
+def test_clock_offset_is_estimated_from_the_round_trip_midpoint() -> None:
     assert estimate_offset(10.0, 13.5, 11.0) == HostClock(3.0, 0.5)
     with hub() as launcher:
         control = LauncherClient(f"127.0.0.1:{launcher.port}", KEY.hex(), 0)
@@ -252,14 +255,14 @@ def test_the_middle_of_the_quickest_question_tells_the_others_clock() -> None:
     assert 0 < clock.within_s < 20 and abs(clock.behind_s) <= clock.within_s, "it is the same clock"
 
 
-def test_ranks_of_a_host_share_its_clock_and_the_surest_reading_counts() -> None:
+def test_ranks_of_a_host_use_its_most_precise_clock_offset() -> None:
     spans = [Span(0, 0, "F0", 5.0, 6.0)]
     readings = [("w0", HostClock(0.0, 0.1)), ("w1", HostClock(2.0, 0.5)), ("w1", HostClock(1.0, 0.01)), ("w2", None)]
     found = align_clocks([Recording(report(0, host, spans), clock or HostClock()) for host, clock in readings])
     assert [each.report.spans[0].start for each in found] == [5.0, 6.0, 6.0, 5.0]
 
 
-def test_a_recording_is_read_as_it_was_written_without_what_an_earlier_run_has_left(tmp_path: Path) -> None:
+def test_recordings_round_trip_and_exclude_earlier_runs(tmp_path: Path) -> None:
     old, new = (
         [Recording(report(p, f"w{p}", [Span(p, 0, "F0", at, at + 1)], stretches=((at - 1, at + 2),))) for p in range(n)]
         for at, n in ((100.0, 3), (200.0, 2))
@@ -270,7 +273,7 @@ def test_a_recording_is_read_as_it_was_written_without_what_an_earlier_run_has_l
     assert of_last_run([*old, *new]) == new
 
 
-def test_between_the_same_two_stops_means_for_all_the_same() -> None:
+def test_longest_segment_is_the_same_for_all_ranks() -> None:
     early, late = (
         [Span(0, 0, f"F{n}", n, n + 1) for n in range(3)],
         [Span(0, 0, "F9", 10 + n, 11 + n) for n in range(5)],
@@ -279,7 +282,7 @@ def test_between_the_same_two_stops_means_for_all_the_same() -> None:
     assert longest_segment(ranks) == [*late, *late]
 
 
-def test_a_folder_without_a_trace_is_told_in_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_directory_without_a_trace_is_a_usage_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["trace", str(tmp_path)]) == 2
     assert "give a directory that a run with --trace has written" in capsys.readouterr().err
     (tmp_path / "pipeline-0-stage-0.json").write_text("[1]")
@@ -290,9 +293,7 @@ def test_a_folder_without_a_trace_is_told_in_one_line(tmp_path: Path, capsys: py
 # --- whole jobs
 
 
-def test_simulated_jobs_leave_the_same_files_and_stand_beside_each_other(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_simulated_traces_can_be_compared_side_by_side(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folders = [tmp_path / "even", tmp_path / "slow"]
     for folder, hetero in zip(folders, ("0", "slow:stage=1,factor=2"), strict=True):
         record_job(VirtualJob(sync=PartialReduce, stages=2, epochs=1, hetero=parse_profile(hetero)), folder)
@@ -324,8 +325,8 @@ def test_a_job_is_recorded_and_explained(tmp_path: Path, capsys: pytest.CaptureF
 # --- colours
 
 
-def seen(colour: str, eyes: Sequence[Sequence[float]]) -> tuple[float, float, float]:
-    """CIE Lab of a colour as such eyes see it; a matrix of linear RGB (Machado, Oliveira and Fernandes, 2009)."""
+def perceived_lab(colour: str, eyes: Sequence[Sequence[float]]) -> tuple[float, float, float]:
+    """Return a colour's CIE Lab value under a colour vision matrix for linear RGB (Machado et al., 2009)."""
     linear = [((c / 255 + 0.055) / 1.055) ** 2.4 if c > 10 else c / 255 / 12.92 for c in bytes.fromhex(colour[1:])]
     r, g, b = (min(1.0, max(0.0, sum(m * c for m, c in zip(row, linear, strict=True)))) for row in eyes)
     x, y, z = (
@@ -346,7 +347,9 @@ EYES = {
 
 
 @pytest.mark.parametrize("eyes", EYES)
-def test_all_eyes_tell_the_boxes_of_a_timeline_apart(eyes: str) -> None:
+def test_timeline_colours_are_distinct_under_colour_blindness(eyes: str) -> None:
     colours = sorted({op.traits.box.colour for op in Op})
-    distances = {pair: math.dist(*(seen(colour, EYES[eyes]) for colour in pair)) for pair in combinations(colours, 2)}
+    distances = {
+        pair: math.dist(*(perceived_lab(colour, EYES[eyes]) for colour in pair)) for pair in combinations(colours, 2)
+    }
     assert min(distances.values()) > 10, min(distances, key=lambda pair: distances[pair])
