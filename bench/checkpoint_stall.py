@@ -2,10 +2,10 @@
 
     python bench/checkpoint_stall.py --width 2048 --rounds 5
 
-One process trains an MLP with momentum, and saves every few updates: in the background, and then at once, as it does
-where memory is short. The stall is the time of the sync point, from the end of the drain to the next segment. The first
-checkpoint also allocates the snapshot, and is shown apart. "step" is the mean time of an update, which includes what
-the writer thread takes from it.
+One process trains an MLP with momentum and saves every few updates: first in the background, then synchronously, as it
+does when memory is short. The stall is the time of the sync point, from the end of the drain to the next segment. The
+first checkpoint also allocates the snapshot, and is shown separately. "step" is the mean time of an update, including
+the slowdown from the writer thread.
 """
 
 from __future__ import annotations
@@ -91,12 +91,14 @@ def measure(options: argparse.Namespace, *, in_background: bool) -> str:
         stall_s / once_s,
         1e3 * trainers[0].seconds / steps,
     )
-    return f"| {'background' if in_background else 'at once'} | " + " | ".join(f"{cell:.1f}" for cell in cells) + " |"
+    return (
+        f"| {'background' if in_background else 'synchronous'} | " + " | ".join(f"{cell:.1f}" for cell in cells) + " |"
+    )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--width", type=int, default=2048, help="of the model's layers")
+    parser.add_argument("--width", type=int, default=2048, help="width of the model's layers")
     parser.add_argument("--every", type=int, default=12, help="updates between two checkpoints")
     parser.add_argument("--rounds", type=int, default=5, help="checkpoints whose median stall is shown")
     parser.add_argument("--directory", help="where to write (default: the temporary directory)")

@@ -1,16 +1,18 @@
-"""How many decisions a coordinator makes in a second, and how long a worker waits for one.
+"""Throughput and latency of the coordinator's group decisions.
 
-    python bench/coordinator.py                                  1,024 workers: 4 stages of 256 pipelines, about 10 s
-    python bench/coordinator.py --stages 16 --pipelines 64       another shape
-    python bench/coordinator.py --wait adaptive --rate 2000 6000 another rule, other loads
+    python bench/coordinator.py                                  1,024 workers: 4 stages x 256 pipelines, about 10 s
+    python bench/coordinator.py --stages 16 --pipelines 64       another job shape
+    python bench/coordinator.py --wait adaptive --rate 2000 6000 another waiting rule, other loads
 
-A decision is the answer to one `ready`: with whom that worker averages. Every simulated worker is a DEALER socket with
-CURVE keys and has one `ready` under way; after its answer it computes (a random time around workers / rate) and asks
-again. The coordinator is the real process, on one core with its I/O thread; the workers are driven from the others. The
-latency runs from the ready to its answer. It includes the time for which a group waits on purpose for late members: up
-to 10 ms under the reference's rule, as long as it pays under the adaptive one; the line of the scheduler alone, which
-gets the same load on a virtual clock without any socket, shows this part. `most` leaves no time to compute: all workers
-stand in the queue, and their number over the rate is the latency. `core` is processor time over time.
+A decision is the reply to one `ready` request: it names the worker's averaging group. Each simulated worker is a DEALER
+socket with CURVE keys and one request in flight. After the reply it computes for a random time around workers / rate,
+then sends the next request. The coordinator is the real process, pinned to one core with its I/O thread; the other
+cores drive the workers.
+
+Latency runs from request to reply. It includes the time for which a group deliberately waits for more members: up to 10
+ms with SDPipe's rule (--wait reference), and as long as it pays off with the adaptive rule. The row "scheduler alone"
+isolates this part: it applies the same load on a virtual clock, without sockets. In the row "saturated" workers do not
+compute, so all of them queue and the latency is workers / rate. "CPU" is CPU time over wall-clock time.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ WARM_UP_S = 1.0
 
 
 class Measured(NamedTuple):
-    """What one driver saw: seconds from ready to answer, the sizes of the groups, and how long it drove."""
+    """One driver's measurements: request latencies, group sizes and the duration."""
 
     latencies_s: list[float]
     sizes: list[int]
@@ -57,14 +59,14 @@ class Measured(NamedTuple):
 
 
 def measure_scheduler(stages: int, pipelines: int, rules: Rules, rate: float, decisions: int) -> Measured:
-    """The scheduler alone; `seconds` is its processor time, latencies are on the virtual clock."""
+    """Benchmark the scheduler without I/O; `seconds` is its CPU time, and latencies are on the virtual clock."""
     scheduler = GroupScheduler(stages, pipelines, rules)
-    think_s, chance = stages * pipelines / rate, random.Random(0)
+    think_s, rng = stages * pipelines / rate, random.Random(0)
     arrivals = [
-        (chance.uniform(0.0, think_s), stage, pipeline) for stage in range(stages) for pipeline in range(pipelines)
+        (rng.uniform(0.0, think_s), stage, pipeline) for stage in range(stages) for pipeline in range(pipelines)
     ]
     heapq.heapify(arrivals)
-    delays = [think_s * chance.uniform(0.8, 1.2) for _ in range(4096)]
+    delays = [think_s * rng.uniform(0.8, 1.2) for _ in range(4096)]
     wake, spent, asked = float("inf"), 0.0, {}
     latencies: list[float] = []
     sizes: list[int] = []
@@ -92,7 +94,7 @@ def measure_scheduler(stages: int, pipelines: int, rules: Rules, rate: float, de
 # --- simulated workers
 
 
-class Swarm:
+class SimulatedWorkers:
     """Many DEALER sockets, driven by one thread."""
 
     def __init__(self, address: str, key: bytes, rules: JobRules, workers: Sequence[tuple[int, int]]) -> None:
@@ -102,7 +104,7 @@ class Swarm:
         self._sockets, self._epoll = [], select.epoll()
         self._by_fd: dict[int, int] = {}
         self._steps, self._asked, self._early = [0] * len(workers), 0, list[int]()
-        self._asked_at: dict[int, float] = {}  # worker -> when it asked what has not been answered
+        self._asked_at: dict[int, float] = {}  # worker -> send time of its pending request
         for number, (stage, pipeline) in enumerate(workers):
             sock = self._context.socket(zmq.DEALER)
             sock.identity = b"p%d.s%d" % (pipeline, stage)
@@ -117,16 +119,16 @@ class Swarm:
 
     def _send(self, number: int, count: int, request: Message) -> None:
         header = RequestHeader(name_of(type(request)), count, generation=0)
-        self._report_events(number, JSON_SERIALIZER.add_header(header, JSON_SERIALIZER.encode_request(request)))
+        self._send_bytes(number, JSON_SERIALIZER.add_header(header, JSON_SERIALIZER.encode_request(request)))
 
-    def _report_events(self, number: int, text: bytes) -> None:
+    def _send_bytes(self, number: int, text: bytes) -> None:
         sock = self._sockets[number]
         sock.send(text, zmq.NOBLOCK)
-        if int(sock.get(zmq.EVENTS)) & zmq.POLLIN:  # its descriptor will not tell any more
+        if int(sock.get(zmq.EVENTS)) & zmq.POLLIN:  # the edge-triggered descriptor will not signal this message
             self._early.append(number)
 
     def receive(self, timeout_s: float) -> list[tuple[int, bytes]]:
-        """(worker, message) of all that has come."""
+        """Return (worker, message) for every message received."""
         found = []
         early, self._early = self._early, []
         ready = [self._by_fd[fd] for fd, _ in self._epoll.poll(0.0 if early else timeout_s, 64)]
@@ -136,8 +138,8 @@ class Swarm:
                 found.append((number, sock.recv(zmq.NOBLOCK)))
         return found
 
-    def meet(self) -> None:
-        """Waits for everybody's welcome."""
+    def wait_for_welcome(self) -> None:
+        """Wait until the coordinator has welcomed every worker."""
         missing, deadline = set(range(len(self._sockets))), time.monotonic() + 60
         while missing:
             assert time.monotonic() < deadline, f"{len(missing)} workers were not welcomed in 60 s"
@@ -146,15 +148,16 @@ class Swarm:
                 missing.discard(number)
 
     def drive(self, think_s: float, seconds: float) -> Measured:
-        """Lets every worker ask, wait, compute, and ask again.
+        """Run every worker's loop of request, reply and computation.
 
-        Whoever has no answer at the end has it from the next call: it may have to wait for somebody who asks then.
+        Requests still pending at the end carry over to the next call: their group may need a worker that only asks
+        then.
         """
-        clock, chance, asked = time.perf_counter, random.Random(os.getpid()), self._asked_at
+        clock, rng, asked = time.perf_counter, random.Random(os.getpid()), self._asked_at
         begin = clock()
         counted, end = begin + min(WARM_UP_S, seconds), begin + min(WARM_UP_S, seconds) + seconds
         free = [number for number in range(len(self._sockets)) if number not in asked]
-        due = [(begin + chance.uniform(0.0, think_s), number) for number in free]
+        due = [(begin + rng.uniform(0.0, think_s), number) for number in free]
         heapq.heapify(due)
         latencies: list[float] = []
         sizes: list[int] = []
@@ -164,7 +167,7 @@ class Swarm:
                     break
                 _, number = heapq.heappop(due)
                 asked[number] = clock()
-                self._ask(number)
+                self._send_ready(number)
             pause_s = 0.1 if not due else max(0.0, due[0][0] - clock())
             for number, data in self.receive(min(pause_s, 0.1)):
                 now = clock()
@@ -175,14 +178,14 @@ class Swarm:
                 if counted <= now < end:
                     latencies.append(now - began)
                     sizes.append(data.count(b",", data.index(b"["), data.index(b"]")) + 1)
-                heapq.heappush(due, (now + think_s * chance.uniform(0.8, 1.2), number))
+                heapq.heappush(due, (now + think_s * rng.uniform(0.8, 1.2), number))
         return Measured(latencies, sizes, seconds)
 
-    def _ask(self, number: int) -> None:
+    def _send_ready(self, number: int) -> None:
         self._steps[number] += 1
         self._asked += 1
         text = b'{"type":"ready","n":%d,"a":%d,"g":0,"step":%d,"scope":""}'
-        self._report_events(number, text % (self._asked, self._asked, self._steps[number]))
+        self._send_bytes(number, text % (self._asked, self._asked, self._steps[number]))
 
     def close(self) -> None:
         for number in range(len(self._sockets)):
@@ -194,16 +197,16 @@ class Swarm:
 
 
 def driver(address: str, key: bytes, rules: JobRules, workers: Sequence[tuple[int, int]], orders: Connection) -> None:
-    """A process with some of the workers; follows orders: (seconds to compute, seconds to drive), None to end."""
-    swarm = Swarm(address, key, rules, workers)
-    swarm.meet()
+    """Run some of the workers in this process. An order is (compute seconds, duration); None ends the process."""
+    simulated = SimulatedWorkers(address, key, rules, workers)
+    simulated.wait_for_welcome()
     orders.send("met")
     while (order := orders.recv()) is not None:
-        orders.send(swarm.drive(*order))
-    swarm.close()
+        orders.send(simulated.drive(*order))
+    simulated.close()
 
 
-# --- the whole
+# --- the benchmark
 
 
 def percentile(values: Sequence[float], share: float) -> float:
@@ -211,8 +214,8 @@ def percentile(values: Sequence[float], share: float) -> float:
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
 
 
-def processor_s(pid: int) -> float:
-    """Processor time of a process, all its threads."""
+def cpu_time_s(pid: int) -> float:
+    """Return the CPU time of a process, over all its threads."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
@@ -236,15 +239,17 @@ def main() -> None:
     parser.add_argument("--pipelines", type=int, default=256, help="default: 256")
     parser.add_argument("--max-group", type=int, default=8, help="default: 8")
     parser.add_argument("--wait", choices=("reference", "adaptive"), default="reference", help="default: reference")
-    parser.add_argument("--rate", type=float, nargs="+", default=[6000.0], help="decisions/s asked for (default: 6000)")
-    parser.add_argument("--seconds", type=float, default=3.0, help="per line (default: 3)")
+    parser.add_argument(
+        "--rate", type=float, nargs="+", default=[6000.0], help="offered load, decisions/s (default: 6000)"
+    )
+    parser.add_argument("--seconds", type=float, default=3.0, help="duration per row (default: 3)")
     parser.add_argument("--drivers", type=int, default=1, help="processes that simulate the workers (default: 1)")
     arguments = parser.parse_args()
     stages, pipelines = arguments.stages, arguments.pipelines
     count = stages * pipelines
 
     print(f"{count} workers: {stages} stages of {pipelines} pipelines, groups of at most {arguments.max_group}\n")
-    print(f"{'':20} {'decisions/s':>12} {'p50 ms':>8} {'p99 ms':>8} {'group size':>10} {'not alone':>11} {'core':>6}")
+    print(f"{'':20} {'decisions/s':>12} {'p50 ms':>8} {'p99 ms':>8} {'group size':>10} {'in a group':>11} {'CPU':>6}")
     alone = Rules(max_group=arguments.max_group, wait=arguments.wait)
     show("scheduler alone", [measure_scheduler(stages, pipelines, alone, max(arguments.rate), 100_000)])
 
@@ -264,7 +269,7 @@ def main() -> None:
         part = workers[number :: arguments.drivers]
         drivers.append(context.Process(target=driver, args=(address, key, rules, part, theirs), daemon=True))
         drivers[-1].start()
-        theirs.close()  # else nobody would notice that the other end is gone
+        theirs.close()  # otherwise the driver's exit would not give EOF
         orders.append(ours)
     for pipe in orders:
         assert pipe.recv() == "met"
@@ -272,10 +277,10 @@ def main() -> None:
         for pipe in orders:
             pipe.send((count / rate, arguments.seconds))
         time.sleep(min(WARM_UP_S, arguments.seconds))
-        before, begin = processor_s(process.pid), time.perf_counter()
+        before, begin = cpu_time_s(process.pid), time.perf_counter()
         time.sleep(0.9 * arguments.seconds)
-        busy = (processor_s(process.pid) - before) / (time.perf_counter() - begin)
-        name = "most" if rate == float("inf") else f"{rate:g} asked for"
+        busy = (cpu_time_s(process.pid) - before) / (time.perf_counter() - begin)
+        name = "saturated" if rate == float("inf") else f"{rate:g} asked for"
         show(name, [pipe.recv() for pipe in orders], busy)
     for pipe in orders:
         pipe.send(None)

@@ -1,6 +1,6 @@
-"""VGG-16's layers, made small, on a device that is not there: each has its share of the weights and of the time.
+"""A scaled-down VGG-16 on an emulated device: each layer keeps its share of the weights and of the compute time.
 
-Whoever computes sleeps meanwhile, so that the processors are free for messages, as those of a GPU's host are.
+Layers sleep instead of computing, which leaves the CPU free for communication, as on a GPU host.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-LAYERS = (  # thousands of weights, millions of products
+LAYERS = (  # thousands of weights, millions of multiply-adds
     (2, 87), (37, 1850), (74, 925), (148, 1850), (295, 925), (590, 1850), (590, 1850), (1180, 925), (2360, 1850),
     (2360, 1850), (2360, 462), (2360, 462), (2360, 462), (102765, 103), (16781, 17), (4097, 4),
 )  # fmt: skip
@@ -44,6 +44,6 @@ class Layer(nn.Module):
 
 
 def layers(weights: int, seconds: float) -> Sequence[Layer]:
-    """With so many weights in all, forward and backward through which take so long."""
+    """Return layers with `weights` parameters in total, whose forward and backward passes together take `seconds`."""
     all_weights, products = (sum(column) for column in zip(*LAYERS, strict=True))
-    return [Layer(weights * own // all_weights, seconds / 3 * work / products) for own, work in LAYERS]
+    return [Layer(weights * size // all_weights, seconds / 3 * work / products) for size, work in LAYERS]

@@ -1,13 +1,12 @@
-"""A job under heturun whose workers are killed and frozen from outside, and what their diaries say about it.
+"""Run a job under heturun, kill or freeze its workers from outside, and read their event logs.
 
     with FaultyJob(folder, stages=2, pipelines=3, options=["--preduce"]) as job:
         job.wait_for_updates(20)
         killed = job.kill(1, stage=0)
-        job.wait_for(lambda entry: entry.event == "joined" and entry.time > killed)
+        job.wait_for("joined", after=killed)
         print(longest_pause([e.time for e in job.entries("update", pipeline=0)], killed, killed + 3))
 
-It sees nothing of the job but `HETURUN_DIARY` (pipeline/report/event_log.py), the processes of this machine, and
-the output.
+The job is observed only through `HETURUN_DIARY` (pipeline/report/event_log.py), the process table and its output.
 """
 
 from __future__ import annotations
@@ -30,11 +29,11 @@ from heturun.agent.main import die_with_parent
 
 ROOT = Path(__file__).resolve().parent.parent
 POLL_S = 0.05
-END_S = 20.0  # for a job that was told to end
+END_S = 20.0  # time allowed to exit after SIGTERM
 
 
 class Entry(NamedTuple):
-    """One line of a worker's diary."""
+    """One line of a worker's event log."""
 
     time: float
     pipeline: int
@@ -45,14 +44,16 @@ class Entry(NamedTuple):
 
 
 class FaultyJob:
-    """heturun in the background; nothing of it is left at the end of the `with`, whatever happens.
+    """A heturun job in the background. Leaving the `with` block always ends all its processes.
 
     Args:
-        folder: an empty one, for all files of the job; its name is in the command line of every worker.
-        command: of a worker, without --placement; by default train_resnet.py with `options`.
-        launcher, restarts: heturun's --launcher and --max-restarts. environment: variables besides this process's.
-        hosts: one per pipeline, of a cluster file that `more` names; by default all run on this machine.
-        prefix: the command through which heturun is started, for example on one of those hosts.
+        folder: an empty directory for the job's files; its path appears in every worker's command line.
+        command: the worker command without --placement; by default train_resnet.py with `options`.
+        launcher, restarts: heturun's --launcher and --max-restarts.
+        more: further heturun options.
+        environment: additional environment variables.
+        hosts: one host per pipeline, from a cluster file given in `more`; by default everything runs locally.
+        prefix: a command that wraps heturun, for example to start it on one of those hosts.
     """
 
     def __init__(
@@ -75,7 +76,7 @@ class FaultyJob:
         self.output = folder / "output.txt"
         layout = write_layout(folder / "layout.py", stages, pipelines, hosts)
         workers = [] if hosts else ["-w", str(stages * pipelines)]
-        train = [str(ROOT / "train_resnet.py"), *_files_in(folder), *options]
+        train = [str(ROOT / "train_resnet.py"), *_output_options(folder), *options]
         self._argv = [
             *prefix, sys.executable, "-m", "heturun", *workers, "--launcher", launcher,
             "--max-restarts", str(restarts), *more,
@@ -109,7 +110,7 @@ class FaultyJob:
         self.stop()
 
     def stop(self) -> None:
-        """Ends the job, politely first."""
+        """End the job: SIGTERM first, then SIGKILL."""
         for pid in self._frozen:
             _signal(pid, signal.SIGCONT)
         if self.process.poll() is None:
@@ -124,13 +125,13 @@ class FaultyJob:
     # --- faults
 
     def kill(self, pipeline: int, *, stage: int = 0) -> float:
-        """kill -9 of one worker; the time of day. Raises `ProcessLookupError` where it has just ended, as `freeze`."""
-        pid, now = self._living(pipeline, stage), time.time()
+        """SIGKILL a worker and return the wall-clock time. Like `freeze`, raise `ProcessLookupError` if it is gone."""
+        pid, now = self._live_pid(pipeline, stage), time.time()
         os.kill(pid, signal.SIGKILL)
         return now
 
     def freeze(self, pipeline: int, *, stage: int = 0) -> float:
-        pid, now = self._living(pipeline, stage), time.time()
+        pid, now = self._live_pid(pipeline, stage), time.time()
         self._frozen.add(pid)
         os.kill(pid, signal.SIGSTOP)
         return now
@@ -142,31 +143,31 @@ class FaultyJob:
         return now
 
     def pid(self, pipeline: int, stage: int = 0) -> int:
-        """Of a worker's newest incarnation."""
+        """Return the process id of a worker's latest incarnation."""
         return int(self.entries("start", pipeline=pipeline, stage=stage)[-1].values["pid"])
 
-    def _living(self, pipeline: int, stage: int) -> int:
+    def _live_pid(self, pipeline: int, stage: int) -> int:
         pid = self.pid(pipeline, stage)
-        if not _lives(pid):
+        if not _is_alive(pid):
             raise ProcessLookupError(f"process {pid} has ended")
         return pid
 
-    # --- what is seen
+    # --- observation
 
     def entries(
         self, event: str | None = None, *, pipeline: int | None = None, stage: int | None = None, after: float = 0.0
     ) -> list[Entry]:
-        """The lines of all diaries that were written so far, in the order of their times."""
-        self._look()
+        """Return the matching entries of all event logs so far, sorted by time."""
+        self._read_event_logs()
         return [
             entry
-            for entry in islice(self._entries, bisect_right(self._entries, after, key=_when), None)
+            for entry in islice(self._entries, bisect_right(self._entries, after, key=_time_of), None)
             if (event is None or entry.event == event)
             and (pipeline is None or entry.pipeline == pipeline)
             and (stage is None or entry.stage == stage)
         ]
 
-    def _look(self) -> None:
+    def _read_event_logs(self) -> None:
         for path in (self.folder / "diary").glob("p*.jsonl"):
             with path.open() as file:
                 file.seek(self._read.get(path, 0))
@@ -175,10 +176,10 @@ class FaultyJob:
                     self._read[path] = file.tell()
                     values = json.loads(line)
                     self._entries.append(Entry(values.pop("time"), *place, values.pop("event"), values))
-        self._entries.sort(key=_when)
+        self._entries.sort(key=_time_of)
 
     def wait_until(self, condition: Callable[[], Any], *, within_s: float = 60.0, what: str = "it") -> Any:
-        """What `condition` returns, when it is true; an error if the job ends before or nothing comes of it."""
+        """Return the first true value of `condition`; fail if the job ends or the time runs out first."""
         deadline = time.monotonic() + within_s
         while not (found := condition()):
             assert self.process.poll() is None, f"the job ended before {what}:\n{self.tail()}"
@@ -187,7 +188,7 @@ class FaultyJob:
         return found
 
     def wait_for(self, event: str, count: int = 1, *, within_s: float = 60.0, **where: Any) -> list[Entry]:
-        """The entries `event`, when there are so many."""
+        """Wait for at least `count` entries of `event`, and return them."""
 
         def enough() -> list[Entry]:
             found = self.entries(event, **where)
@@ -197,13 +198,13 @@ class FaultyJob:
         return found
 
     def wait_for_updates(self, count: int, *, after: float = 0.0, within_s: float = 60.0) -> None:
-        """Until every worker has made so many updates after that time."""
+        """Wait until every worker has made `count` updates after the time `after`."""
         for pipeline in range(self.pipelines):
             for stage in range(self.stages):
                 self.wait_for("update", count, pipeline=pipeline, stage=stage, after=after, within_s=within_s)
 
     def finish(self, *, within_s: float) -> int:
-        """The exit status."""
+        """Wait for the job to end and return its exit status."""
         try:
             return self.process.wait(within_s)
         except subprocess.TimeoutExpired:
@@ -224,8 +225,8 @@ class FaultyJob:
         found: dict[int, int] = {}
         for pid, command in sorted(self.processes().items()):  # a worker comes before its loader's processes
             with suppress(OSError):
-                words = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
-                ranks = [int(word[5:]) for word in words if word.startswith(b"RANK=")]
+                variables = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+                ranks = [int(word[5:]) for word in variables if word.startswith(b"RANK=")]
                 if ranks and "--placement" in command and "-m heturun" not in command:
                     found.setdefault(ranks[0], pid)
         return found
@@ -236,18 +237,18 @@ class FaultyJob:
         for place in Path("/proc").iterdir():
             if place.name.isdigit() and int(place.name) != os.getpid():
                 with suppress(OSError):
-                    words = (place / "cmdline").read_bytes() + (place / "environ").read_bytes()
-                    if str(self.folder).encode() in words and _lives(int(place.name)):
+                    raw = (place / "cmdline").read_bytes() + (place / "environ").read_bytes()
+                    if str(self.folder).encode() in raw and _is_alive(int(place.name)):
                         found[int(place.name)] = (place / "cmdline").read_bytes().replace(b"\0", b" ").decode()
         return found
 
 
-def _when(entry: Entry) -> float:
+def _time_of(entry: Entry) -> float:
     return entry.time
 
 
 def write_layout(path: Path, stages: int, pipelines: int, hosts: Sequence[str] = ()) -> str:
-    """A device list of processes on CPUs: of this machine, or of one of `hosts` for each pipeline; FILE:NAME."""
+    """Write a CPU placement, local or with one of `hosts` per pipeline, and return it as FILE:NAME."""
     rows = [[f"cpu({pipeline * stages + stage})" for pipeline in range(pipelines)] for stage in range(stages)]
     if hosts:
         rows = [[f"rcpu({host!r}, {stage})" for host in hosts] for stage in range(stages)]
@@ -256,12 +257,12 @@ def write_layout(path: Path, stages: int, pipelines: int, hosts: Sequence[str] =
     return f"{path}:grid"
 
 
-def _files_in(folder: Path) -> list[str]:
+def _output_options(folder: Path) -> list[str]:
     return ["--out", str(folder / "out"), "--runs", str(folder / "runs")]
 
 
-def _lives(pid: int) -> bool:
-    """Whether it is there, and not only its exit status."""
+def _is_alive(pid: int) -> bool:
+    """Return whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except OSError:
@@ -277,14 +278,14 @@ def _signal(pid: int, number: int, *, group: bool = False) -> None:
 
 
 def process_start(pid: int) -> float:
-    """When a process of this machine began, as a time of day."""
+    """Return the wall-clock start time of a local process."""
     ticks = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19])
     uptime_s = float(Path("/proc/uptime").read_text().split()[0])
     return time.time() - uptime_s + ticks / os.sysconf("SC_CLK_TCK")
 
 
 def longest_pause(times: Sequence[float], start: float, stop: float) -> float:
-    """The longest interval between two successive times that has a part in [start, stop].
+    """Return the longest interval between successive times that overlaps [start, stop].
 
     >>> longest_pause([1.0, 2.0, 4.5, 5.0], 3.0, 5.0)
     2.5

@@ -1,7 +1,7 @@
 """Soak test: seeded real faults of all kinds; no job may hang, leave anything behind or end with a wrong status.
 
     python bench/fault_soak.py                          60 faults
-    python bench/fault_soak.py --faults 20 --seed 7     fewer, and others
+    python bench/fault_soak.py --faults 20 --seed 7     fewer faults, another seed
     python bench/fault_soak.py --only mpi:local-sgd     one launcher and synchroniser
 
 Every job runs under heturun, with emulated stages and the real schedule, transport, coordinator and synchroniser.
@@ -9,8 +9,8 @@ Workers, the coordinator and parameter servers are killed (SIGKILL) or frozen (S
 launcher span two network namespaces, whose link goes one-way or flaps; this needs root. The next fault is always of the
 kind that has been rarest so far. In some jobs the last fault is to kill heturun itself.
 
-hang        the job had not ended PATIENCE_S after its last fault
-orphan      a process of the job lives GONE_S after heturun has ended
+hang        the job had not ended HANG_TIMEOUT_S after its last fault
+orphan      a process of the job lives CLEANUP_TIMEOUT_S after heturun has ended
 status      a job must end with 0; all-reduce without --max-restarts with 137 when a worker was killed
 file        anything left in the job's temporary directory, in /dev/shm, or of the coordinator's journal
 """
@@ -53,9 +53,9 @@ SHAPES = ((1, 3), (2, 2), (2, 3))  # stages, pipelines
 STEP_MS, HEARTBEAT_S = 40.0, 2.0
 STEPS = 750  # of an elastic job: 30 s on an idle machine
 FAULTS_PER_JOB = 6
-PATIENCE_S, GONE_S = 180.0, 20.0
+HANG_TIMEOUT_S, CLEANUP_TIMEOUT_S = 180.0, 20.0
 HEALTHY_S = 2.0  # a pipeline is healthy if all its stages have made an update within this time
-OF_TORCH = f"torchinductor_{getpass.getuser()}"  # a cache that torch makes in the temporary directory and keeps
+TORCH_CACHE = f"torchinductor_{getpass.getuser()}"  # a cache that torch makes in the temporary directory and keeps
 KINDS = (
     "worker killed", "coordinator killed", "server killed", "one-way link",
     "worker frozen", "coordinator frozen", "server frozen", "flapping link",
@@ -155,7 +155,7 @@ def make_job(case: Case, folder: Path, net: TwoHosts | None) -> FaultyJob:
     )
 
 
-def run_case(case: Case, most_faults: int, earlier: Counter[str]) -> Outcome:
+def run_case(case: Case, max_faults: int, earlier: Counter[str]) -> Outcome:
     """Run one job under faults; `earlier` counts those of the jobs before it."""
     outcome, shared, journals = Outcome(), shared_memory_names(), remote_journals()
     with ExitStack() as stack:
@@ -165,17 +165,17 @@ def run_case(case: Case, most_faults: int, earlier: Counter[str]) -> Outcome:
         with make_job(case, folder, net) as job:
             try:
                 if case.elastic:
-                    job.wait_for_updates(5, within_s=PATIENCE_S)
+                    job.wait_for_updates(5, within_s=HANG_TIMEOUT_S)
                 else:
-                    job.wait_until(lambda: "Speed:" in job.text(), within_s=PATIENCE_S, what="its first updates")
-                Injector(job, case, net).run(most_faults, earlier, outcome.faults)
-                status = job.finish(within_s=PATIENCE_S)
+                    job.wait_until(lambda: "Speed:" in job.text(), within_s=HANG_TIMEOUT_S, what="its first updates")
+                Injector(job, case, net).run(max_faults, earlier, outcome.faults)
+                status = job.finish(within_s=HANG_TIMEOUT_S)
             except AssertionError as error:
                 outcome.wrong.append(f"hang: {error}")
                 return outcome  # what is killed by force cannot clean up
             outcome.wrong += [*wrong_status(case, outcome, status), *left_processes(job)]
             if net is not None:
-                outcome.wrong += [f"orphan {left}" for left in net.wait_until_empty(within_s=GONE_S).items()]
+                outcome.wrong += [f"orphan {left}" for left in net.wait_until_empty(within_s=CLEANUP_TIMEOUT_S).items()]
             outcome.wrong += [f"file {path}" for path in (*left_files(folder / "tmp"), *remote_journals() - journals)]
             outcome.wrong += [f"file /dev/shm/{left}" for left in left_in_shared_memory(shared)]
             if outcome.wrong:
@@ -196,10 +196,10 @@ class Injector:
             "server": lambda: self._servers.pop(self._random.randrange(len(self._servers))),
         }
 
-    def run(self, most_faults: int, earlier: Counter[str], done: Counter[str]) -> None:
+    def run(self, max_faults: int, earlier: Counter[str], done: Counter[str]) -> None:
         """Inject faults at seeded times until the job ends, and count them in `done`."""
-        wanted = min(most_faults, FAULTS_PER_JOB if self._case.elastic else 1)
-        deadline = time.monotonic() + PATIENCE_S
+        wanted = min(max_faults, FAULTS_PER_JOB if self._case.elastic else 1)
+        deadline = time.monotonic() + HANG_TIMEOUT_S
         while done.total() < wanted and self._wait(0.3, 1.5) and time.monotonic() < deadline:
             if self._case.elastic and not self._healthy():
                 continue
@@ -251,9 +251,9 @@ class Injector:
         stages = Counter(pipeline for pipeline, _ in {(entry.pipeline, entry.stage) for entry in updates})
         return sum(count == self._case.stages for count in stages.values()) >= 2
 
-    def _wait(self, least_s: float, most_s: float) -> bool:
+    def _wait(self, min_s: float, max_s: float) -> bool:
         """Wait for a random time; return whether the job still runs."""
-        deadline = time.monotonic() + self._random.uniform(least_s, most_s)
+        deadline = time.monotonic() + self._random.uniform(min_s, max_s)
         while time.monotonic() < deadline and self._job.process.poll() is None:
             time.sleep(0.02)
         return self._job.process.poll() is None
@@ -270,19 +270,19 @@ def remote_journals() -> set[Path]:
 
 
 def left_processes(job: FaultyJob) -> list[str]:
-    deadline = time.monotonic() + GONE_S
+    deadline = time.monotonic() + CLEANUP_TIMEOUT_S
     while (left := job.processes()) and time.monotonic() < deadline:
         time.sleep(0.1)
     return [f"orphan {pid}: {line}" for pid, line in left.items()]
 
 
 def left_files(folder: Path) -> list[Path]:
-    return sorted(path for path in folder.rglob("*") if OF_TORCH not in path.parts)
+    return sorted(path for path in folder.rglob("*") if TORCH_CACHE not in path.parts)
 
 
 def left_in_shared_memory(before: set[str]) -> list[str]:
-    """What has come and does not go, but for what other jobs of this machine are using."""
-    deadline = time.monotonic() + GONE_S
+    """Return new entries of /dev/shm that persist, except those that other jobs on this machine use."""
+    deadline = time.monotonic() + CLEANUP_TIMEOUT_S
     while (left := shared_memory_names() - before) and time.monotonic() < deadline:
         time.sleep(0.1)
     used = b"".join(map(environment_of, Path("/proc").glob("[0-9]*"))) if left else b""
@@ -290,7 +290,7 @@ def left_in_shared_memory(before: set[str]) -> list[str]:
 
 
 def environment_of(process: Path) -> bytes:
-    """Ranks are told there where their segments belong."""
+    """Return a process's environment, which names its shared-memory directory."""
     with suppress(OSError):
         return (process / "environ").read_bytes()
     return b""
@@ -303,7 +303,7 @@ def shared_memory_names() -> set[str]:
 
 def table(results: Sequence[tuple[Case, Outcome]]) -> list[str]:
     """Return a row per kind of fault."""
-    lines = ["| fault | times | jobs | jobs that went wrong |", "|---|---|---|---|"]
+    lines = ["| fault | times | jobs | failed jobs |", "|---|---|---|---|"]
     for kind in (*KINDS, LAUNCHER_KILLED):
         hit = [outcome for _, outcome in results if outcome.faults[kind]]
         times, wrong = sum(outcome.faults[kind] for outcome in hit), sum(bool(outcome.wrong) for outcome in hit)
@@ -313,9 +313,9 @@ def table(results: Sequence[tuple[Case, Outcome]]) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--faults", type=int, default=60, help="in all jobs together (default: %(default)s)")
+    parser.add_argument("--faults", type=int, default=60, help="total over all jobs (default: %(default)s)")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--only", help="part of LAUNCHER:SYNCHRONISER")
+    parser.add_argument("--only", help="run only jobs whose LAUNCHER:SYNCHRONISER contains this text")
     options = parser.parse_args()
     possible, random = possible_cases(options.only), Random(options.seed)
     results: list[tuple[Case, Outcome]] = []
@@ -333,7 +333,7 @@ def main() -> None:
     command = f"python bench/fault_soak.py {' '.join(sys.argv[1:])}"
     print(f"`{command}`: {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n", *table(results), sep="\n")
     seconds = time.monotonic() - started
-    print(f"\n{done.total()} faults in {len(results)} jobs, {seconds:.0f} s; wrong: {dict(kinds) or 'nothing'}")
+    print(f"\n{done.total()} faults in {len(results)} jobs, {seconds:.0f} s; failures: {dict(kinds) or 'none'}")
     sys.exit(1 if kinds else 0)
 
 

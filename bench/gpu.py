@@ -1,13 +1,13 @@
-"""What a GPU gets done: a plain PyTorch loop, ours with one stage, ours with two stages that share the card.
+"""GPU throughput of a plain PyTorch loop, of heturun with one stage, and of two stages that share the GPU.
 
     python bench/gpu.py                          ResNet-50 at 224 x 224 and BERT-base at 128 tokens, a table each
     python bench/gpu.py --models bert --rounds 9 --backend gloo
-    python bench/gpu.py --device cpu --tiny      the same steps on small models, to see that they run
+    python bench/gpu.py --device cpu --tiny      smoke test with small models
 
-All ways train the same blocks in bf16 autocast (images channels-last) with the same fused optimiser on synthetic data
-that lies on the card; one after the other, round by round, so that a ratio compares neighbours in time. Two stages
-are two processes; what they exchange goes through pinned host memory. FLOPs are those of the products and
-convolutions of one forward and backward (torch.utils.flop_counter); the peak is the card's dense bf16 rate.
+All variants train the same blocks under bf16 autocast (images channels-last) with the same fused optimiser, on
+synthetic data resident on the GPU. They are interleaved round by round, so a ratio compares measurements close in time.
+Two stages are two processes that communicate through pinned host memory. FLOPs count the matrix products and
+convolutions of one forward and backward pass (torch.utils.flop_counter); the peak is the GPU's dense bf16 rate.
 """
 
 from __future__ import annotations
@@ -55,12 +55,11 @@ from pipeline.transport.local import local_transports
 Tensors = tuple[Tensor, ...]
 Batch = tuple[Tensors, Tensors]  # inputs, targets
 Run = Callable[[int], None]  # batches -> trains on that many
-TARGET = 0.98  # of the plain loop, for ours with one stage
-MICROBATCHES = 4  # of a batch, for two stages
+MICROBATCHES = 4  # per batch, with two stages
 PLAIN, ONE = "plain PyTorch loop", "ours, one stage"
 TWO = {"ours, two stages, 1f1b": "1f1b", "ours, two stages, pipedream": "pipedream"}
 
-PEAK_TFLOPS = {  # dense bf16, from the makers' data sheets; of several names that fit, the longest counts
+PEAK_TFLOPS = {  # dense bf16, from vendor data sheets; the longest matching name wins
     "A10": 125, "A10G": 70, "A100": 312, "A30": 165, "A40": 150, "A800": 312, "B200": 2250, "GH200": 989, "H100": 989,
     "H100 NVL": 835, "H100 PCIe": 756, "H20": 148, "H200": 989, "H800": 989, "L4": 121, "L40": 181, "L40S": 362,
     "RTX 3090": 71, "RTX 4090": 165, "RTX A6000": 155,
@@ -68,17 +67,17 @@ PEAK_TFLOPS = {  # dense bf16, from the makers' data sheets; of several names th
 
 
 def peak_flops(device_name: str) -> float | None:
-    """FLOP/s of the card of this name, None if the table has no such card."""
+    """Return the peak FLOP/s of the named GPU, or None if it is unknown."""
     known = [name for name in PEAK_TFLOPS if name in device_name]
     return PEAK_TFLOPS[max(known, key=len)] * 1e12 if known else None
 
 
-# --- what is trained
+# --- workloads
 
 
 @dataclass(frozen=True)
 class Case:
-    """A model to race: its loss in ours and in the plain loop, its batches, and how it is cut in two."""
+    """A workload: the model, its loss for heturun and for the plain loop, its batches and its two-stage partition."""
 
     model: Callable[[], LayeredModel]
     criterion: Criterion
@@ -88,7 +87,7 @@ class Case:
     counts: tuple[int, int]
     optimizer: OptimizerFactory
     unit: str
-    batches: int = 10  # in a timing
+    batches: int = 10  # per measurement
 
 
 def image_loss(outputs: Tensors, targets: Tensors) -> Tensor:
@@ -108,7 +107,7 @@ def images(side: int, size: int) -> Batch:
 
 
 def tokens(vocab: int, length: int, size: int) -> Batch:
-    """Token, segment and mask (size, length); 15 % of the tokens masked, and which sentences follow each other."""
+    """Return token ids, segment ids and mask of shape (size, length), with MLM (15 %) and next-sentence labels."""
     ids = torch.randint(1, vocab, (size, length))
     labels = torch.where(torch.rand(size, length) < 0.15, ids, -1)
     return (ids, torch.zeros_like(ids), torch.ones_like(ids)), (labels, torch.randint(2, (size,)))
@@ -139,14 +138,14 @@ TINY = {
 
 
 def resident(case: Case, device: torch.device) -> list[Batch]:
-    """Two batches on the card."""
+    """Return two batches on the device."""
     torch.manual_seed(0)
     pairs = [case.batch(case.size) for _ in range(2)]
     return [(tuple(t.to(device) for t in inputs), tuple(t.to(device) for t in targets)) for inputs, targets in pairs]
 
 
 def training_flops(model: LayeredModel) -> int:
-    """Of a forward and a backward of one sample; nothing is computed."""
+    """Count the FLOPs of one sample's forward and backward pass, on the meta device."""
     from torch.utils.flop_counter import FlopCounterMode
 
     network = build_whole(model, 0).to("meta")
@@ -157,11 +156,11 @@ def training_flops(model: LayeredModel) -> int:
     return counter.get_total_flops()
 
 
-# --- the ways
+# --- variants
 
 
-def plain_way(case: Case, device: torch.device, *, compiled: bool) -> Run:
-    """A loop as anybody would write it."""
+def plain_loop(case: Case, device: torch.device, *, compiled: bool) -> Run:
+    """Build an ordinary PyTorch training loop."""
     model = case.model()
     modules = build_blocks(model, 0, len(model.blocks), 0)
     tie(model, modules)
@@ -189,15 +188,15 @@ def plain_way(case: Case, device: torch.device, *, compiled: bool) -> Run:
     return run
 
 
-def our_way(
+def heturun_loop(
     case: Case, device: torch.device, schedule: str, *, stage: int, stages: int, transport: Any, compiled: bool
 ) -> Run:
-    """The training loop's stage, executor, supplies and clock."""
+    """Build a loop from the trainer's stage, executor, data supplies and timer."""
     model, plan = case.model(), SCHEDULES[schedule]
     counts = case.counts if stages > 1 else (len(model.blocks),)
     parts = MICROBATCHES if plan.splits_batches and stages > 1 else 1
-    lent = tie_of(model, counts)
-    shape = PipelineSpec(stages=stages, microbatches=parts, tie=(lent.owner, lent.borrower) if lent else None)
+    tied = tie_of(model, counts)
+    shape = PipelineSpec(stages=stages, microbatches=parts, tie=(tied.owner, tied.borrower) if tied else None)
     here = make_stage(
         model, counts, stage, case.optimizer, seed=0, criterion=case.criterion, device=device,
         in_flight=max_in_flight(plan, shape, stage),
@@ -205,7 +204,7 @@ def our_way(
     )  # fmt: skip
     hooks = Hooks(learning_rate=lambda update: 1e-5)
     supply(hooks, case, resident(case, device), device, parts)
-    executor = timed_executor(here, transport, hooks, device, position=stage, shape=shape, tie=lent)
+    executor = timed_executor(here, transport, hooks, device, position=stage, shape=shape, tie=tied)
     done = 0
 
     def run(batches: int) -> None:
@@ -218,13 +217,13 @@ def our_way(
 
 
 def supply(hooks: Hooks, case: Case, data: Sequence[Batch], device: torch.device, parts: int) -> None:
-    """Feeds the batches on the card, in `parts` micro-batches each, for ever."""
+    """Feed the resident batches endlessly, each as `parts` micro-batches."""
 
     def feed(column: int) -> Iterator[tuple[int, Tensors]]:
-        cut = [list(zip(*(tensor.chunk(parts) for tensor in pair[column]), strict=True)) for pair in data]
+        chunks = [list(zip(*(tensor.chunk(parts) for tensor in pair[column]), strict=True)) for pair in data]
         for number in count():
             batch, part = divmod(number, parts)
-            yield number, cut[batch % len(cut)][part]
+            yield number, chunks[batch % len(chunks)][part]
 
     hooks.inputs = InputSupply(feed(0))
     hooks.targets = TargetSupply(feed(1), case.criterion, ends_update=lambda m: m % parts == parts - 1, device=device)
@@ -246,7 +245,7 @@ def timed_executor(
 
 
 def pair_transport(backend: str, rank: int, device: torch.device) -> StagedTransport:
-    """Between the two processes, through pinned host memory."""
+    """Connect the two processes through pinned host memory."""
     if backend == "gloo":
         from pipeline.transport.torch_dist import TorchTransport
 
@@ -262,35 +261,35 @@ def pair_transport(backend: str, rank: int, device: torch.device) -> StagedTrans
 
 
 def prepare(case: Case, device: torch.device, rank: int, backend: str, *, compiled: bool) -> dict[str, Run]:
-    """A function per way; the second process only has something to do where there are two stages."""
+    """Return a function per variant; the second process only takes part in two-stage variants."""
     runs: dict[str, Run] = dict.fromkeys((PLAIN, ONE), lambda batches: None)
     if rank == 0:
         alone = local_transports(1)[0]
-        runs[PLAIN] = plain_way(case, device, compiled=compiled)
-        runs[ONE] = our_way(case, device, "1f1b", stage=0, stages=1, transport=alone, compiled=compiled)
+        runs[PLAIN] = plain_loop(case, device, compiled=compiled)
+        runs[ONE] = heturun_loop(case, device, "1f1b", stage=0, stages=1, transport=alone, compiled=compiled)
     both = pair_transport(backend, rank, device)
-    for way, schedule in TWO.items():
-        runs[way] = our_way(case, device, schedule, stage=rank, stages=2, transport=both, compiled=compiled)
+    for variant, schedule in TWO.items():
+        runs[variant] = heturun_loop(case, device, schedule, stage=rank, stages=2, transport=both, compiled=compiled)
     return runs
 
 
-def race(case: Case, runs: dict[str, Run], rounds: int, device: torch.device) -> dict[str, list[float]]:
-    """Seconds per batch of every way in every round, measured from meeting to meeting with the card idle."""
+def measure(case: Case, runs: dict[str, Run], rounds: int, device: torch.device) -> dict[str, list[float]]:
+    """Return seconds per batch for each variant and round, between barriers at which the GPU is idle."""
 
-    def meet() -> None:
+    def barrier_when_idle() -> None:
         if device.type == "cuda":
             torch.cuda.synchronize(device)
         dist.barrier()
 
-    times: dict[str, list[float]] = {way: [] for way in runs}
-    for number in range(rounds + 1):  # the first one is to warm up
-        for way, run in runs.items():
-            meet()
+    times: dict[str, list[float]] = {variant: [] for variant in runs}
+    for number in range(rounds + 1):  # the first round is a warm-up
+        for variant, run in runs.items():
+            barrier_when_idle()
             start = time.perf_counter()
             run(case.batches)
-            meet()
+            barrier_when_idle()
             if number > 0:
-                times[way].append((time.perf_counter() - start) / case.batches)
+                times[variant].append((time.perf_counter() - start) / case.batches)
     return times
 
 
@@ -307,7 +306,7 @@ def worker(arguments: argparse.Namespace) -> None:
     (name,) = arguments.models
     case = (TINY if arguments.tiny else CASES)[name]
     runs = prepare(case, device, rank, arguments.backend, compiled=arguments.compile)
-    times = race(case, runs, arguments.rounds, device)
+    times = measure(case, runs, arguments.rounds, device)
     if rank == 0:
         Path(arguments.output).write_text(json.dumps(times))
     dist.destroy_process_group()
@@ -334,33 +333,35 @@ def show(name: str, case: Case, times: dict[str, list[float]], peak: float | Non
     """A table: milliseconds per batch, throughput, TFLOP/s, share of the peak and of the plain loop's speed."""
     flops = training_flops(case.model()) * case.size
     print(
-        f"\n{name}: batch {case.size}, {flops / 1e9 / case.size:.2f} GFLOP a sample, "
+        f"\n{name}: batch {case.size}, {flops / 1e9 / case.size:.2f} GFLOP per sample, "
         f"medians of {len(times[PLAIN])} rounds"
     )
-    print(f"{'way':30} {'ms/batch':>9} {case.unit:>12} {'TFLOP/s':>8} {'of peak':>8} {'of plain':>9}")
-    for way, seconds in times.items():
+    print(f"{'variant':30} {'ms/batch':>9} {case.unit:>12} {'TFLOP/s':>8} {'of peak':>8} {'of plain':>9}")
+    for variant, seconds in times.items():
         batch_s = statistics.median(seconds)
         share = f"{flops / batch_s / peak:8.1%}" if peak else f"{'?':>8}"
         print(
-            f"{way:30} {batch_s * 1e3:9.2f} {case.size / batch_s:12.1f} {flops / batch_s / 1e12:8.2f} {share} "
-            f"{of_plain(times, way):9.3f}"
+            f"{variant:30} {batch_s * 1e3:9.2f} {case.size / batch_s:12.1f} {flops / batch_s / 1e12:8.2f} {share} "
+            f"{relative_speed(times, variant):9.3f}"
         )
-    print(f"{ONE}: {of_plain(times, ONE):.3f} of the {PLAIN}; to reach: {TARGET}")
+    print(f"{ONE}: {relative_speed(times, ONE):.3f} of the {PLAIN}")
 
 
-def of_plain(times: dict[str, list[float]], way: str) -> float:
-    """The speed of a way over that of the plain loop in the same round, median."""
-    return statistics.median(plain / ours for plain, ours in zip(times[PLAIN], times[way], strict=True))
+def relative_speed(times: dict[str, list[float]], variant: str) -> float:
+    """Return the median speed of a variant relative to the plain loop in the same round."""
+    return statistics.median(plain / ours for plain, ours in zip(times[PLAIN], times[variant], strict=True))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--models", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--rounds", type=int, default=7, help="default: 7")
-    parser.add_argument("--backend", choices=("mpi", "gloo"), default="mpi", help="between two stages (default: mpi)")
-    parser.add_argument("--compile", action="store_true", help="torch.compile of every block, in every way")
+    parser.add_argument(
+        "--backend", choices=("mpi", "gloo"), default="mpi", help="stage-to-stage transport (default: mpi)"
+    )
+    parser.add_argument("--compile", action="store_true", help="torch.compile every block, in all variants")
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
-    parser.add_argument("--tiny", action="store_true", help="small models: says that it runs, not how fast")
+    parser.add_argument("--tiny", action="store_true", help="use small models, as a smoke test")
     for hidden in ("--store", "--output"):
         parser.add_argument(hidden, help=argparse.SUPPRESS)
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
@@ -371,10 +372,10 @@ def main() -> None:
     if arguments.worker:
         worker(arguments)
         return
-    card = torch.cuda.get_device_name() if arguments.device == "cuda" else "CPU"
-    peak = peak_flops(card) if arguments.device == "cuda" else None
+    device_name = torch.cuda.get_device_name() if arguments.device == "cuda" else "CPU"
+    peak = peak_flops(device_name) if arguments.device == "cuda" else None
     print(
-        f"{card}: {f'{peak / 1e12:.0f} TFLOP/s in dense bf16' if peak else 'no peak known'}; torch {torch.__version__}"
+        f"{device_name}: {f'{peak / 1e12:.0f} TFLOP/s in bf16' if peak else 'peak unknown'}; torch {torch.__version__}"
     )
     for name in arguments.models:
         case = (TINY if arguments.tiny else CASES)[name]

@@ -1,31 +1,30 @@
-"""How much a slow replica costs, per way of keeping replicas together, against the least possible time.
+"""The cost of a straggler under each synchroniser, relative to the ideal time.
 
-    python bench/hetero.py                          all ways, one of four replicas 1, 2 and 5 times slower
+    python bench/hetero.py                          all variants; one of four replicas is 1, 2 and 5 times slower
     python bench/hetero.py --rounds 9 --output table.md
-    python bench/hetero.py --ways "preduce, overlapped" --factors 5
-    python bench/hetero.py --stages 2               pipelines of two stages, with servers
-    python bench/hetero.py --stages 2 --pauses      where all stop for a moment now and then, instead of one being slow
+    python bench/hetero.py --variants "preduce, overlapped" --factors 5
+    python bench/hetero.py --stages 2               two-stage pipelines with parameter servers
+    python bench/hetero.py --stages 2 --pauses      random pauses on all replicas instead of one straggler
 
-Replicas are processes of their own under heturun with the real coordinator and transport; only their arithmetic is
-replaced by waiting (--emulate): an emulated device is through with its step when it should be, even if its host, which
-shares the processors with the others, notices late. What the device waits for, and mixing, counts. The work is
-`--steps` steps per replica, handed out on demand where the way allows it.
+Replicas are separate processes under heturun, with the real coordinator and transport; only computation is replaced by
+waiting (--emulate). An emulated device finishes a step on time even if its host process, which shares the cores with
+the others, notices late. Waiting for data and mixing do count. The work is `--steps` steps per replica, handed out on
+demand where the synchroniser allows it.
 
-    ideal       everybody computes all the time: all the work over the sum of the speeds
-    bound       the least time of a way: all-reduce, dist_sync and choco let all do as much, at the slowest's pace; with
-                HetPipe's staleness D the slowest of P pipelines does (W - (P - 1)(D + 1)) / P of W waves, or more
-    seconds     from the moment the first replica leaves the common start to the moment the last one has drained and
-                has the final average; what comes before (processes, connections) and after (reports) does not count
-    x ideal     of the same round's run; the median, as seconds
-    group       replicas per group, as a replica meets them; alone: groups of one, of all groups
-    mixes       averages that a replica took part in, per update
-    waited      of its time a replica waited for a group; of all-reduce it is not counted
+    ideal       no replica ever idles: total work over the sum of the speeds
+    bound       a variant's lower bound: all-reduce, dist_sync and choco run at the slowest replica's speed; with
+                HetPipe's staleness D the slowest of P pipelines does at least (W - (P - 1)(D + 1)) / P of W waves
+    seconds     from the first replica leaving the start barrier until the last has drained and holds the final
+                average; start-up and reporting are excluded; the median over the rounds
+    x ideal     seconds / ideal
+    group       mean group size as a replica sees it; alone: the fraction of groups with one member
+    mixes       averages that a replica takes part in, per update
+    waited      the fraction of time that a replica waits for a group; not measured for all-reduce
 
-With --pauses the ideal is "nobody": the same pauses, of replicas that have nothing to do with each other.
+With --pauses the ideal is "no sync": independent replicas with the same pauses.
 
-"scheduler alone" forms groups and averages nothing: four clients of a real coordinator that ask at the start of the
-backward and go on when the group is known, as partial reduce does. The reference's scheduler took 0.61 / 0.75 / 0.85 s
-for what this bench does at 1x / 2x / 5x.
+"scheduler alone" forms groups but averages nothing: four clients of a real coordinator request a group at the start of
+the backward pass and continue once it is known, as partial reduce does.
 """
 
 from __future__ import annotations
@@ -53,14 +52,13 @@ REPLICAS = 4
 SLOW = REPLICAS - 1  # the replica that is slower
 FORWARD_MS, BACKWARD_MS = 2.0, 3.0
 WAVE = 2  # micro-batches of a pipeline of two stages
-SLOWER = 10  # times as long takes each of two stages, since there are twice as many processes
-PAUSES, PAUSED_WAVES = 0.02, 2  # how often there is one before a forward or a backward, and how long it lasts
-GROUPS = "groups_of_"  # what counts of groups are called in a summary
-LIMIT_S = 120  # for one run
-REFERENCE_S = {1.0: 0.61, 2.0: 0.75, 5.0: 0.85}  # its scheduler alone, 100 steps of 5 ms
+SLOWER = 10  # steps last this many times longer with two stages, as twice as many processes share the cores
+PAUSES, PAUSED_WAVES = 0.02, 2  # pause probability per forward or backward pass; duration in waves
+GROUPS = "groups_of_"  # prefix of the group-size counters in a summary
+TIMEOUT_S = 120  # for one run
 
 ALONE = "scheduler alone"
-NOBODY = "nobody"
+NO_SYNC = "no sync"
 ONE_STAGE: Mapping[str, tuple[str, ...]] = {
     "all-reduce": (),
     "preduce, overlapped": ("--preduce", "--overlap-sync"),
@@ -70,70 +68,70 @@ ONE_STAGE: Mapping[str, tuple[str, ...]] = {
     "choco": ("--sync", "parallel_choco", "--compressor", "sign"),
 }
 TWO_STAGES: Mapping[str, tuple[str, ...]] = {
-    NOBODY: ("--pipeline", "pipedream", "--sync", "bench/hetero.py:nobody"),
+    NO_SYNC: ("--pipeline", "pipedream", "--sync", "bench/hetero.py:no_sync"),
     **{f"hetpipe, D={D}": ("--pipeline", "hetpipe", "--staleness", D) for D in ("0", "1", "4", "inf")},
     "dist_sync": ("--pipeline", "pipedream", "--kvstore", "dist_sync"),
     "dist_async": ("--pipeline", "pipedream", "--kvstore", "dist_async"),
 }
 
 
-WAYS: Mapping[int, Mapping[str, tuple[str, ...]]] = {  # by the number of stages
-    1: {way: ("--pipeline", "dp", *options) for way, options in ONE_STAGE.items()},
+VARIANTS: Mapping[int, Mapping[str, tuple[str, ...]]] = {  # by the number of stages
+    1: {variant: ("--pipeline", "dp", *options) for variant, options in ONE_STAGE.items()},
     2: TWO_STAGES,
 }
 
 
-def nobody() -> Any:
-    """A synchroniser whose replicas never meet."""
+def no_sync() -> Any:
+    """Return a synchroniser that never synchronises."""
     from pipeline.sync.protocol import BaseSynchroniser
 
-    class Nobody(BaseSynchroniser):
+    class NoSync(BaseSynchroniser):
         def scope(self, step: int) -> None:
             return None
 
-    return Nobody()
+    return NoSync()
 
 
 # --- arithmetic
 
 
 def slowdowns(factor: float) -> list[float]:
-    """How many times as long each replica's steps last."""
+    """Return each replica's slowdown factor."""
     return [1.0] * (REPLICAS - 1) + [factor]
 
 
 def ideal_s(factors: Sequence[float], steps: int, step_s: float) -> float:
-    """All the work over the sum of the speeds."""
+    """Return the total work divided by the sum of the speeds."""
     return len(factors) * steps * step_s / sum(1 / factor for factor in factors)
 
 
 def bound_s(factors: Sequence[float], steps: int, step_s: float, staleness: float = -1) -> float:
-    """The least time where the slowest may be only so many waves behind; -1: everybody does `steps` steps."""
+    """Return the minimum time if the straggler may lag by `staleness` waves; -1: all replicas do `steps` steps."""
     behind = (len(factors) - 1) * (staleness + 1) * WAVE / len(factors)
     return max(ideal_s(factors, steps, step_s), (steps - behind) * step_s * max(factors))
 
 
-def staleness_of(way: str) -> float:
-    """How many waves a replica may be behind the others, -1: none, not even one under way; inf: any number."""
-    if way in ("all-reduce", "dist_sync", "choco"):
+def staleness_of(variant: str) -> float:
+    """Return how many waves a replica may lag: -1 for lockstep, inf for no bound."""
+    if variant in ("all-reduce", "dist_sync", "choco"):
         return -1
-    return float(way.partition("D=")[2] or "inf")
+    return float(variant.partition("D=")[2] or "inf")
 
 
 class Outcome(NamedTuple):
-    """One run: seconds, how often a replica was in a group of each size, updates of all, and the waited share."""
+    """One run: its duration, group-size histogram, total updates and fraction of time spent waiting."""
 
     seconds: float
-    groups: Mapping[int, int]  # size -> times, added up over the replicas
+    groups: Mapping[int, int]  # size -> count, summed over the replicas
     updates: int
     waited: float | None
 
 
 def outcome_of(reports: Iterable[Mapping[str, Any]], batch_size: int) -> Outcome:
-    """From the ranks of a summary.json.
+    """Build an outcome from the ranks of a summary.json.
 
     Raises:
-        ValueError: a run with stops in between, which would count.
+        ValueError: the run had intermediate sync points, whose time would be included.
     """
     reports = list(reports)
     stretches = [stretch for report in reports for stretch in report["stretches"]]
@@ -143,18 +141,18 @@ def outcome_of(reports: Iterable[Mapping[str, Any]], batch_size: int) -> Outcome
     mixing = [report["mixing"] for report in reports if report["mixing"] is not None]
     return Outcome(
         seconds=seconds,
-        groups=_added(_groups(each) for each in mixing),
+        groups=_sum_counts(_groups(each) for each in mixing),
         updates=sum(report["samples"] for report in reports) // batch_size,
         waited=statistics.mean(each["waited_s"] for each in mixing) / seconds if mixing else None,
     )
 
 
 def _groups(mixing: Mapping[str, Any]) -> dict[int, int]:
-    """Size -> times, of one replica's groups_of_SIZE."""
+    """Return size -> count from one replica's groups_of_SIZE counters."""
     return {int(name.removeprefix(GROUPS)): times for name, times in mixing.items() if name.startswith(GROUPS)}
 
 
-def _added(groups: Iterable[Mapping[int, int]]) -> dict[int, int]:
+def _sum_counts(groups: Iterable[Mapping[int, int]]) -> dict[int, int]:
     total: Counter[int] = Counter()
     for counts in groups:
         total.update(counts)
@@ -167,7 +165,7 @@ def mean_size(groups: Mapping[int, int]) -> float:
 
 
 def alone_share(groups: Mapping[int, int]) -> float:
-    """Groups of one, of all groups; a group of n was counted n times."""
+    """Return the fraction of groups with one member; `groups` counts a group of n members n times."""
     return groups.get(1, 0) / sum(times / size for size, times in groups.items())
 
 
@@ -175,8 +173,8 @@ def alone_share(groups: Mapping[int, int]) -> float:
 class Row:
     """A line of the table."""
 
-    factor: float | None  # None: all pause now and then
-    way: str
+    factor: float | None  # None: random pauses
+    variant: str
     seconds: float
     ratio: float
     groups: Mapping[int, int]
@@ -186,17 +184,17 @@ class Row:
 
 
 def row_of(
-    factor: float | None, way: str, outcomes: Sequence[Outcome], ideal: float, bound: float | None = None
+    factor: float | None, variant: str, outcomes: Sequence[Outcome], ideal: float, bound: float | None = None
 ) -> Row:
     """Medians over the rounds; groups of all rounds together."""
     seconds = statistics.median(outcome.seconds for outcome in outcomes)
     waits = [outcome.waited for outcome in outcomes if outcome.waited is not None]
     return Row(
         factor,
-        way,
+        variant,
         seconds,
         seconds / ideal,
-        _added(outcome.groups for outcome in outcomes),
+        _sum_counts(outcome.groups for outcome in outcomes),
         sum(outcome.updates for outcome in outcomes),
         statistics.median(waits) if waits else None,
         None if bound is None else seconds / bound,
@@ -204,9 +202,9 @@ def row_of(
 
 
 def markdown(rows: Sequence[Row]) -> str:
-    """The table of the documentation."""
+    """Format the rows as a Markdown table."""
     lines = [
-        "| slower | way | seconds | x ideal | x bound | group | alone | mixes | waited |",
+        "| slowdown | variant | seconds | x ideal | x bound | group | alone | mixes | waited |",
         "|---:|---|---:|---:|---:|---:|---:|---:|---:|",
     ]
     return "\n".join([*lines, *(_line(row) for row in rows)])
@@ -220,14 +218,14 @@ def _line(row: Row) -> str:
     waited = "" if row.waited is None else f"{row.waited:.1%}"
     slower = "pauses" if row.factor is None else f"{row.factor:g}x"
     bound = "" if row.of_bound is None else f"{row.of_bound:.2f}"
-    cells = [slower, row.way, f"{row.seconds:.3f}", f"{row.ratio:.2f}", bound, size, alone, mixes, waited]
+    cells = [slower, row.variant, f"{row.seconds:.3f}", f"{row.ratio:.2f}", bound, size, alone, mixes, waited]
     return f"| {' | '.join(cells)} |"
 
 
 # --- runs
 
 
-def train(way: str, factor: float | None, options: argparse.Namespace) -> Outcome:
+def train(variant: str, factor: float | None, options: argparse.Namespace) -> Outcome:
     """One job under heturun."""
     steps, batch, stages = options.steps, options.batch_size, options.stages
     forward_ms, backward_ms = (
@@ -240,7 +238,7 @@ def train(way: str, factor: float | None, options: argparse.Namespace) -> Outcom
             sys.executable, str(ROOT / "train_resnet.py"), "--placement", f"{stages}x{REPLICAS}",
             "--emulate", emulate, "--epochs", "1", "--max-steps", str(steps),
             "--batch-size", str(batch), "--momentum", "0", "--weight-decay", "0", "--lr-schedule", "constant",
-            "--disp-batches", str(10 * steps), "--trace-steps", "1", *WAYS[stages][way],
+            "--disp-batches", str(10 * steps), "--trace-steps", "1", *VARIANTS[stages][variant],
         ]  # fmt: skip
         if factor is None:
             pause_s = PAUSED_WAVES * WAVE * options.step_ms / 1e3
@@ -251,20 +249,20 @@ def train(way: str, factor: float | None, options: argparse.Namespace) -> Outcom
         with log.open("w") as output:
             status = run(command, folder, output)
         if status:
-            raise SystemExit(f"{way} ended with status {status}:\n{log.read_text()[-4000:]}")
+            raise SystemExit(f"{variant} ended with status {status}:\n{log.read_text()[-4000:]}")
         summary = json.loads((Path(folder) / "out" / "summary.json").read_text(encoding="utf-8"))
     return outcome_of(summary["ranks"], batch)
 
 
-def run(command: Sequence[str], folder: str, output: IO[str], limit_s: float = LIMIT_S) -> int:
-    """The status of a command; one that hangs is asked to end, as by Ctrl-C, so that it cleans up."""
+def run(command: Sequence[str], folder: str, output: IO[str], limit_s: float = TIMEOUT_S) -> int:
+    """Run a command and return its exit status; on timeout send SIGINT, so that it cleans up."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
     process = subprocess.Popen(command, cwd=folder, env=environment, stdout=output, stderr=output)
     try:
         return process.wait(timeout=limit_s)
     except subprocess.TimeoutExpired:
         process.send_signal(signal.SIGINT)
-        return process.wait(timeout=LIMIT_S)
+        return process.wait(timeout=TIMEOUT_S)
 
 
 def schedule_alone(factor: float, options: argparse.Namespace) -> Outcome:
@@ -289,7 +287,7 @@ def schedule_alone(factor: float, options: argparse.Namespace) -> Outcome:
 
 
 def client(options: argparse.Namespace) -> None:
-    """One of them: a step is two waits, as long as a forward and a backward."""
+    """Run one client of `schedule_alone`; a step is two waits, for the forward and the backward pass."""
     from pipeline.coordination.rpc.client import Client
     from pipeline.coordination.rpc.messages import JobRules
     from pipeline.hetero.emulator.precise_sleep import SpinClock
@@ -299,42 +297,42 @@ def client(options: argparse.Namespace) -> None:
         stages=1, pipelines=REPLICAS, policy="partial", max_group=8, connect_within=None, wait="adaptive", seed=0,
         even=False, min_replicas=1, heartbeat_timeout_s=3.0, hosts=(("here",) * REPLICAS,),
     )  # fmt: skip
-    line = Client(
+    connection = Client(
         options.address, bytes.fromhex(os.environ["HETURUN_KEY"]), rules, stage=0, pipeline=options.client, timeout_s=60
     )
-    line.hello()
-    line.gather("start", None, "all", "nothing").result()
+    connection.hello()
+    connection.gather("start", None, "all", "nothing").result()
     began, groups, waited_s, k = time.time(), Counter[int](), 0.0, 0
-    line.begin(0, 0, REPLICAS * options.steps)
-    batch_index = line.batch_index(0, 0)
+    connection.begin(0, 0, REPLICAS * options.steps)
+    batch_index = connection.batch_index(0, 0)
     while batch_index.result() is not None:
-        batch_index = line.batch_index(0, k + 1)
+        batch_index = connection.batch_index(0, k + 1)
         clock.wait(options.slowdown * FORWARD_MS / 1e3)
-        answer = line.ready(k + 1)
+        reply = connection.ready(k + 1)
         clock.wait(options.slowdown * BACKWARD_MS / 1e3)
         started = clock.now()
-        groups[len(answer.result().members)] += 1
+        groups[len(reply.result().members)] += 1
         waited_s += clock.now() - started
-        line.done(k)
+        connection.done(k)
         k += 1
-    line.final(0).result()
+    connection.final(0).result()
     stretch = (began, time.time())
     mixing = {"waited_s": waited_s, **{f"{GROUPS}{size}": times for size, times in groups.items()}}
     print(json.dumps({"stretches": [stretch], "samples": k, "mixing": mixing}))
-    line.bye()
-    line.close()
+    connection.bye()
+    connection.close()
 
 
-def race(options: argparse.Namespace) -> list[Row]:
-    """All ways one after the other, round after round."""
+def measure(options: argparse.Namespace) -> list[Row]:
+    """Run all variants, interleaved round by round."""
     outcomes: dict[tuple[float | None, str], list[Outcome]] = {}
     for number in range(options.rounds):
         for factor in options.factors:
-            for way in options.ways:
-                outcome = schedule_alone(factor, options) if way == ALONE else train(way, factor, options)
-                outcomes.setdefault((factor, way), []).append(outcome)
+            for variant in options.variants:
+                outcome = schedule_alone(factor, options) if variant == ALONE else train(variant, factor, options)
+                outcomes.setdefault((factor, variant), []).append(outcome)
                 slower = "pauses" if factor is None else f"{factor:g}x"
-                print(f"round {number + 1}: {slower} {way}: {outcome.seconds:.3f} s", file=sys.stderr)
+                print(f"round {number + 1}: {slower} {variant}: {outcome.seconds:.3f} s", file=sys.stderr)
     return [row for factor in options.factors for row in _rows(factor, outcomes, options)]
 
 
@@ -342,17 +340,14 @@ def _rows(
     factor: float | None, outcomes: Mapping[tuple[float | None, str], list[Outcome]], options: argparse.Namespace
 ) -> list[Row]:
     if factor is None:
-        ideal = statistics.median(outcome.seconds for outcome in outcomes[None, NOBODY])
-        return [row_of(None, way, outcomes[None, way], ideal) for way in options.ways]
+        ideal = statistics.median(outcome.seconds for outcome in outcomes[None, NO_SYNC])
+        return [row_of(None, variant, outcomes[None, variant], ideal) for variant in options.variants]
     factors, step_s = slowdowns(factor), options.step_ms / 1e3
     ideal = ideal_s(factors, options.steps, step_s)
     rows = [Row(factor, "ideal", ideal, 1.0, {})]
-    for way in options.ways:
-        bound = bound_s(factors, options.steps, step_s, staleness_of(way))
-        rows.append(row_of(factor, way, outcomes[factor, way], ideal, bound))
-    if ALONE in options.ways and options.steps == 100 and factor in REFERENCE_S:
-        seconds = REFERENCE_S[factor]
-        rows.append(Row(factor, "the reference's scheduler alone", seconds, seconds / ideal, {}))
+    for variant in options.variants:
+        bound = bound_s(factors, options.steps, step_s, staleness_of(variant))
+        rows.append(row_of(factor, variant, outcomes[factor, variant], ideal, bound))
     return rows
 
 
@@ -360,20 +355,22 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--factors", type=float, nargs="+", default=[1.0, 2.0, 5.0])
-    parser.add_argument("--stages", type=int, choices=WAYS, default=1, help="of each pipeline")
+    parser.add_argument("--stages", type=int, choices=VARIANTS, default=1, help="stages per pipeline")
     parser.add_argument(
         "--pauses",
         type=float,
         nargs="?",
         const=PAUSES,
         metavar="PROBABILITY",
-        help=f"instead of a slow one, with two stages: all stop at times (default: {PAUSES})",
+        help=f"random pauses instead of a straggler; needs --stages 2 (default: {PAUSES})",
     )
-    parser.add_argument("--ways", nargs="+", metavar="WAY", help=f"of {', '.join((*ONE_STAGE, ALONE, *TWO_STAGES))}")
-    parser.add_argument("--steps", type=int, default=100, help="per replica, on average")
-    parser.add_argument("--step-ms", type=float, help="of a micro-batch in each stage (default: 5; with two, 50)")
+    parser.add_argument(
+        "--variants", "--ways", nargs="+", metavar="NAME", help=f"any of {', '.join((*ONE_STAGE, ALONE, *TWO_STAGES))}"
+    )
+    parser.add_argument("--steps", type=int, default=100, help="mean steps per replica")
+    parser.add_argument("--step-ms", type=float, help="time per micro-batch and stage (default: 5; 50 with two stages)")
     parser.add_argument("--batch-size", type=int, default=8)
-    parser.add_argument("--model-mb", type=float, default=1.0, help="weights of each stage")
+    parser.add_argument("--model-mb", type=float, default=1.0, help="MB of weights per stage")
     parser.add_argument("--output", help="also write the table to this file")
     parser.add_argument("--client", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--address", help=argparse.SUPPRESS)
@@ -384,16 +381,16 @@ def main() -> None:
         return
     if options.pauses and options.stages == 1:
         parser.error("--pauses: give --stages 2 too")
-    alone = options.stages == 1 and not options.step_ms  # its steps are the reference's
+    alone = options.stages == 1 and not options.step_ms  # its clients use the default step time
     options.step_ms = options.step_ms or SLOWER ** (options.stages - 1) * (FORWARD_MS + BACKWARD_MS)
-    ways = [*WAYS[options.stages], *([ALONE] if alone else [])]
-    unknown = set(options.ways or ()) - set(ways)
+    variants = [*VARIANTS[options.stages], *([ALONE] if alone else [])]
+    unknown = set(options.variants or ()) - set(variants)
     if unknown:
-        parser.error(f"{unknown.pop()}: with --stages {options.stages} choose from {', '.join(ways)}")
-    options.ways = options.ways or ways
+        parser.error(f"{unknown.pop()}: with --stages {options.stages} choose from {', '.join(variants)}")
+    options.variants = options.variants or variants
     if options.pauses:
-        options.factors, options.ways = [None], list(dict.fromkeys((NOBODY, *options.ways)))
-    table = markdown(race(options))
+        options.factors, options.variants = [None], list(dict.fromkeys((NO_SYNC, *options.variants)))
+    table = markdown(measure(options))
     print(table)
     if options.output:
         Path(options.output).write_text(table + "\n", encoding="utf-8")

@@ -1,11 +1,11 @@
-"""The losses of eleven small jobs to the last digit: a change that is none is proved by equal ones.
+"""Exact losses of eleven small jobs, to show that a refactoring leaves training unchanged.
 
     python bench/losses.py --write before.json      on the old code
-    python bench/losses.py --against before.json    on the new code, on the same machine: exit status 1 if one differs
+    python bench/losses.py --against before.json    on the new code and the same machine: exit status 1 if any differs
 
-Every job is a real one with real processes: four schedules, ResNet and BERT, all-reduce and local SGD, both launchers
-and threads, a resume. One thread per process; all weights, orders and masks are seeded. Elastic jobs are not among
-them, as who does which batch depends on who is quicker there.
+The jobs are real ones: four schedules, ResNet and BERT, all-reduce and local SGD, the local, MPI and thread launchers,
+and a resume. Each process has one thread; weights, data order and masks are seeded. Elastic jobs are left out, because
+their batch assignment depends on timing.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ STEPS = 6
 
 
 def heturun(launcher: str, command: Sequence[str], folder: Path, *, steps: int) -> list[float]:
-    """The loss of every update, over all pipelines, as the curve of the summary has it."""
+    """Run a job and return the loss of each update, over all pipelines, from its summary."""
     placement = command[command.index("--placement") + 1]
     stages, pipelines = (int(number) for number in placement.removeprefix("local_").split("x"))
     places = ["--out", str(folder / "out"), "--runs", str(folder / "runs")]
@@ -70,7 +70,7 @@ def heturun(launcher: str, command: Sequence[str], folder: Path, *, steps: int) 
 
 
 def resumed(folder: Path) -> list[float]:
-    """A job that stops in the middle and goes on, with another number of stages."""
+    """Return the losses of a job that stops halfway and resumes with another number of stages."""
     command = [*BERT_JOB, "--pipeline", "gpipe", "--checkpoint", str(folder / "checkpoints")]
     first = heturun("local", [*command, "--placement", "local_1x1"], folder, steps=STEPS // 2)
     again = [*command, "--placement", "local_2x1", "--partition", "2,2", "--resume"]
@@ -78,7 +78,7 @@ def resumed(folder: Path) -> list[float]:
 
 
 def local_sgd(folder: Path) -> list[float]:
-    """examples/cifar.py on images made up here: the validation losses of its epochs."""
+    """Return the losses that examples/cifar.py prints on synthetic images."""
     random = np.random.default_rng(0)
     for split, count in (("train", 24), ("test", 8)):
         for name in ("a", "b"):

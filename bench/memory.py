@@ -1,10 +1,10 @@
-"""The memory that every stage of whole jobs needs, beside what --dry-run says of it.
+"""Measured peak memory per stage, against the estimate of --dry-run.
 
-    python bench/memory.py                     as where memory is scarce: what is freed goes back to the system
-    python bench/memory.py --roomy             as where there is plenty, and workers keep it for the sake of speed
+    python bench/memory.py                     as when memory is scarce: freed memory returns to the system
+    python bench/memory.py --roomy             as when it is plentiful: workers keep freed memory, for speed
     python bench/memory.py --only bert --profile
 
-needed     the peak of the stage's hungriest replica, less that of the same job with next to no model
+"measured" is the highest peak among a stage's replicas, minus that of the same job with a tiny model.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from bench.simulate import BERT_OF_4, HETURUN, ROOT, carry_out, placement_of, training
+from bench.simulate import BERT_OF_4, HETURUN, ROOT, placement_of, run_job, training_command
 from pipeline.analysis.simulate import settings_of
 from pipeline.cluster.malloc_tuning import SMALLEST
 from pipeline.sync.compression.ops.dispatch import LEAST
@@ -30,8 +30,8 @@ LIMIT_S = 600  # for one run
 UNITS = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
 SHORT = "--dataset synthetic --learning-rate 0.0001 --epochs 1 --max-steps 5 --validate-every 0"
 TINY = '{"num_hidden_layers": 2, "hidden_size": 8, "num_attention_heads": 2, "intermediate_size": 8, "vocab_size": 200}'
-WITH_NUMBA = ["--compress-together", str(LEAST)]  # a library is part of the idle process, and long vectors load this
-MODELS = {  # name: its command, and that of next to no model
+WITH_NUMBA = ["--compress-together", str(LEAST)]  # long vectors load Numba, so the baseline must load it too
+MODELS = {  # name: its command, and the baseline command with a tiny model
     "resnet50": (
         "train_resnet.py --model resnet50 --image-size 96 --batch-size 16",
         "train_resnet.py --model resnet20 --image-size 8 --batch-size 8",
@@ -41,7 +41,7 @@ MODELS = {  # name: its command, and that of next to no model
         f"train_bert.py --bert-config '{TINY}' --batch-size 4",
     ),
 }
-JOBS = (  # model, way, and what only the model itself is told
+JOBS = (  # model, options of both runs, options that the baseline does not get
     ("resnet50", "--placement 1x2 --pipeline dp", ""),
     ("resnet50", "--placement 1x2 --pipeline dp --preduce", ""),
     ("resnet50", "--placement 1x4 --pipeline dp --sync parallel_choco", ""),
@@ -53,50 +53,50 @@ JOBS = (  # model, way, and what only the model itself is told
 )
 
 
-def launched(words: Sequence[str], *command: str) -> list[str]:
-    """Of heturun, or of one of its commands, with a process for every worker."""
-    workers = str(len(placement_of(words).workers()))
-    return [*HETURUN, *command, "-w", workers, "--launcher", "local", "--", *training(words)]
+def launch_command(argv: Sequence[str], *command: str) -> list[str]:
+    """Return the command line of heturun, or of a subcommand, with one process per worker."""
+    workers = str(len(placement_of(argv).workers()))
+    return [*HETURUN, *command, "-w", workers, "--launcher", "local", "--", *training_command(argv)]
 
 
-def peaks_of(words: Sequence[str], folder: Path, *, roomy: bool = False) -> list[int]:
-    """The most bytes that each rank of this training had."""
+def peaks_of(argv: Sequence[str], folder: Path, *, roomy: bool = False) -> list[int]:
+    """Run the job and return each rank's peak memory in bytes."""
     scarce = [] if roomy else ["env", f"MALLOC_MMAP_THRESHOLD_={SMALLEST}"]
-    carry_out([*scarce, *launched(words)], folder, limit_s=LIMIT_S)
+    run_job([*scarce, *launch_command(argv)], folder, limit_s=LIMIT_S)
     return [rank["peak_bytes"] for rank in json.loads((folder / "out" / "summary.json").read_text())["ranks"]]
 
 
-def foretold(words: Sequence[str], folder: Path, *, profile: bool) -> list[float]:
-    """Bytes of each stage, in the last column of the table of --dry-run."""
+def predicted_bytes(argv: Sequence[str], folder: Path, *, profile: bool) -> list[float]:
+    """Return the bytes per stage from the last column of the --dry-run table."""
     if profile:
-        carry_out(launched(words, "profile", "--out", "profile.json"), folder, limit_s=LIMIT_S)
-        words = [*words, "--profile", "profile.json"]
-    carry_out(launched([*words, "--dry-run"]), folder, limit_s=LIMIT_S)
+        run_job(launch_command(argv, "profile", "--out", "profile.json"), folder, limit_s=LIMIT_S)
+        argv = [*argv, "--profile", "profile.json"]
+    run_job(launch_command([*argv, "--dry-run"]), folder, limit_s=LIMIT_S)
     table = (folder / "log").read_text().partition("memory per stage")[2]
     return [float(number) * UNITS[unit] for number, unit in re.findall(r"([\d.]+) (\w+B)$", table, re.MULTILINE)]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", default="", metavar="TEXT", help="jobs with this text")
-    parser.add_argument("--roomy", action="store_true", help="workers keep what they free")
-    parser.add_argument("--profile", action="store_true", help="foretold by a profile, not by shapes")
+    parser.add_argument("--only", default="", metavar="TEXT", help="run only jobs whose name contains this text")
+    parser.add_argument("--roomy", action="store_true", help="let workers keep freed memory")
+    parser.add_argument("--profile", action="store_true", help="estimate from a profile instead of tensor shapes")
     options = parser.parse_args()
-    print("| job | stage | foretold, MB | needed, MB | error |\n|---|---:|---:|---:|---:|")
-    for model, way, more in JOBS:
-        name = f"{model} {way} {more}".strip()
+    print("| job | stage | predicted, MB | measured, MB | error |\n|---|---:|---:|---:|---:|")
+    for model, layout, more in JOBS:
+        name = f"{model} {layout} {more}".strip()
         if options.only not in name:
             continue
-        words, idle = (shlex.split(f"{command} {SHORT} {way}") for command in MODELS[model])
-        words += more.split()
-        idle += WITH_NUMBA if settings_of(ROOT / idle[0], idle[1:]).synchroniser in BUCKETING else []
+        argv, baseline = (shlex.split(f"{command} {SHORT} {layout}") for command in MODELS[model])
+        argv += more.split()
+        baseline += WITH_NUMBA if settings_of(ROOT / baseline[0], baseline[1:]).synchroniser in BUCKETING else []
         with tempfile.TemporaryDirectory() as folder:
-            told = foretold(words, Path(folder), profile=options.profile)
-            peaks = [peaks_of(each, Path(folder), roomy=options.roomy) for each in (words, idle)]
+            predicted = predicted_bytes(argv, Path(folder), profile=options.profile)
+            peaks = [peaks_of(each, Path(folder), roomy=options.roomy) for each in (argv, baseline)]
         above = [peak - without for peak, without in zip(*peaks, strict=True)]
-        for stage, nbytes in enumerate(told):
-            needed = max(above[stage :: len(told)])
-            cells = f"{nbytes / 1e6:.0f} | {needed / 1e6:.0f} | {100 * (nbytes / needed - 1):+.1f} %"
+        for stage, nbytes in enumerate(predicted):
+            measured = max(above[stage :: len(predicted)])
+            cells = f"{nbytes / 1e6:.0f} | {measured / 1e6:.0f} | {100 * (nbytes / measured - 1):+.1f} %"
             print(f"| `{name}` | {stage} | {cells} |", flush=True)
 
 

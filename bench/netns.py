@@ -1,10 +1,10 @@
-"""Hosts with links of their own, on this machine: network namespaces without names, which end with their processes.
+"""Emulated hosts with rate-limited links, built from anonymous network namespaces.
 
-    worker ── 1 Gbit/s ─────┐              with network() as cable:
-    server ── 100 Mbit/s ───┤ switch           server = cable("100mbit")      # `tc tbf` on both ends
+    worker ── 1 Gbit/s ─────┐              with network() as add_host:
+    server ── 100 Mbit/s ───┤ switch           server = add_host("100mbit")      # `tc tbf` on both ends
     server ── 100 Mbit/s ───┘                  server.start([...]); server.address
 
-Nothing is left whatever fails: the kernel removes a namespace, and the cables in it, when its last process has ended.
+No failure leaves anything behind: the kernel removes a namespace and its links when its last process exits.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from typing import Any, NamedTuple
 
 from heturun.agent.main import die_with_parent
 
-BURST, LATENCY = "128kb", "50ms"  # a whole packet of the kernel's, so that it need not be cut up; the longest queue
+BURST, LATENCY = "128kb", "50ms"  # a burst holds a whole GSO packet; the maximum queueing delay
 
-CONGESTION = "cubic"  # Linux' own choice, whatever this machine has
+CONGESTION = "cubic"  # the Linux default, whatever this machine is set to
 
 
 class Host(NamedTuple):
-    """Where a process may run: `enter` is what its command begins with there."""
+    """A host to run processes on; `enter` is the command prefix that enters its namespace."""
 
     address: str = "127.0.0.1"
     enter: tuple[str, ...] = ()
 
     def start(self, argv: Sequence[str], **popen: Any) -> subprocess.Popen[Any]:
-        """Starts a command there that ends with this process; keywords go to Popen."""
+        """Start a command on this host that dies with this process; keyword arguments go to Popen."""
         return subprocess.Popen([*self.enter, *argv], preexec_fn=die_with_parent, **popen)
 
     def shell(self, line: str) -> None:
@@ -38,27 +38,27 @@ class Host(NamedTuple):
 
 
 def why_not() -> str | None:
-    """Why there can be no such hosts here; None when there can."""
+    """Return why hosts cannot be emulated on this machine, or None if they can."""
     if sys.platform != "linux" or os.geteuid() != 0:
-        return "links of their own need Linux and root"
+        return "emulated links need Linux and root"
     try:
-        with network() as cable:
-            cable("1gbit")
+        with network() as add_host:
+            add_host("1gbit")
     except (OSError, RuntimeError, subprocess.SubprocessError) as error:
-        return f"no hosts with links of their own here: {error}"
+        return f"cannot emulate network links here: {error}"
     return None
 
 
 @contextmanager
 def network() -> Iterator[Callable[[str], Host]]:
-    """A switch; what it gives makes a new host with a link of that rate, both ways, in the words of `tc`."""
+    """Create a switch; yield a function that adds a host with a link of the given `tc` rate in both directions."""
     with ExitStack() as processes:
         _, switch = _namespace(processes)
         switch.shell("ip link add switch type bridge")
         switch.shell("ip link set switch up")
         hosts: list[Host] = []
 
-        def cable(rate: str) -> Host:
+        def add_host(rate: str) -> Host:
             pid, host = _namespace(processes)
             port, address = f"port{len(hosts)}", f"10.0.0.{len(hosts) + 1}"
             switch.shell(f"ip link add {port} type veth peer name cable netns {pid}")
@@ -71,11 +71,11 @@ def network() -> Iterator[Callable[[str], Host]]:
             hosts.append(Host(address, host.enter))
             return hosts[-1]
 
-        yield cable
+        yield add_host
 
 
 def _namespace(processes: ExitStack) -> tuple[int, Host]:
-    """A new one, and the process that keeps it until this one ends, or `processes` are."""
+    """Create a namespace, held open by a process that ends with this one or when `processes` is closed."""
     argv = ["unshare", "--net", "sh", "-c", "ip link set lo up && echo up && exec cat"]
     keeper = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     processes.callback(keeper.communicate, timeout=20)  # which closes its input

@@ -1,12 +1,13 @@
-"""Two stages on two processes, side by side in one run: one process, two independent ones, torch's pipelining, ours.
+"""Throughput of a two-stage pipeline against one process, two independent ones and torch.distributed.pipelining.
 
     python bench/pipeline_throughput.py                    all models, a table each
     python bench/pipeline_throughput.py --models mlp empty --rounds 9
-    python bench/pipeline_throughput.py --memory           peak memory of each way, every way in processes of its own
+    python bench/pipeline_throughput.py --memory           peak memory of each variant, in fresh processes
 
-Every way runs the same model on the same micro-batches with one thread per rank, round after round in turn, so that a
-busy machine is unkind to all alike. A figure is the median over the rounds of the ratio to the single process of the
-same round. The flushed ways update once per batch of 8 micro-batches; pipedream and its ceiling update at every one.
+All variants run the same model on the same micro-batches with one thread per rank. They are interleaved round by round,
+so that other load affects them equally. A speed-up is the median over the rounds of the ratio to the single process in
+the same round. Flushing schedules update once per batch of 8 micro-batches; pipedream and its ceiling update after
+every micro-batch.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ sgd = partial(torch.optim.SGD, lr=1e-4, momentum=0.9, fused=True)
 
 @dataclass(frozen=True)
 class Case:
-    """A model to race: how it is built and cut in two, one micro-batch of inputs, how many batches a timing takes."""
+    """A workload: the model, its two-stage partition, one micro-batch of inputs, and the batches per measurement."""
 
     model: Callable[[], LayeredModel]
     counts: tuple[int, int]
@@ -84,7 +85,7 @@ CASES: dict[str, Case] = {
 
 
 class MeanSquare:
-    """The loss of every way: the mean square of the first output over the batch, so that targets do not matter."""
+    """The loss of all variants: the mean square of the first output over the batch, which needs no targets."""
 
     def count(self, targets: Any) -> tuple[Tensor, ...]:
         return ()
@@ -97,7 +98,7 @@ class MeanSquare:
 
 
 class Part(nn.Module):
-    """Some blocks of a model as one plain module, for the ways that are not ours."""
+    """A range of a model's blocks as one plain module, for the baselines."""
 
     def __init__(self, model: LayeredModel, start: int, stop: int) -> None:
         super().__init__()
@@ -138,7 +139,7 @@ def single(case: Case, *, per_microbatch: bool) -> Run:
     return run
 
 
-def torch_way(case: Case, name: str, rank: int) -> Run:
+def torch_pipeline(case: Case, name: str, rank: int) -> Run:
     """torch.distributed.pipelining on Gloo, its transport for CPUs."""
     from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGPipe
 
@@ -170,7 +171,7 @@ def torch_way(case: Case, name: str, rank: int) -> Run:
     return run
 
 
-def our_way(case: Case, name: str, rank: int, transport: Any) -> tuple[Run, Executor]:
+def heturun_pipeline(case: Case, name: str, rank: int, transport: Any) -> tuple[Run, Executor]:
     """This project's executor over one of its transports."""
     schedule = SCHEDULES[name]
     microbatches = MICROBATCHES if schedule.splits_batches else 1
@@ -196,11 +197,11 @@ def our_way(case: Case, name: str, rank: int, transport: Any) -> tuple[Run, Exec
     return run, executor
 
 
-# --- the two racing processes
+# --- the two worker processes
 
 
 class Barrier:
-    """Both processes meet; the one that waits sleeps, so that it does not slow the other down."""
+    """A barrier that sleeps while waiting, so that it does not slow the other process down."""
 
     def __init__(self) -> None:
         from mpi4py import MPI
@@ -213,21 +214,21 @@ class Barrier:
             time.sleep(0.0005)
 
 
-def prepare(case: Case, ways: Sequence[str], rank: int) -> dict[str, Run]:
-    """One function per way; those that use one process do nothing on the other."""
+def prepare(case: Case, variants: Sequence[str], rank: int) -> dict[str, Run]:
+    """Return a function per variant; single-process variants do nothing on the second process."""
     idle: Run = lambda batches: None  # noqa: E731
     makers: dict[str, Callable[[], Run]] = {
         "single": lambda: single(case, per_microbatch=False) if rank == 0 else idle,
         "single, update per microbatch": lambda: single(case, per_microbatch=True) if rank == 0 else idle,
         "two independent": lambda: single(case, per_microbatch=False),
         "two independent, update per microbatch": lambda: single(case, per_microbatch=True),
-        "torch 1F1B": lambda: torch_way(case, "1f1b", rank),
-        "torch GPipe": lambda: torch_way(case, "gpipe", rank),
+        "torch 1F1B": lambda: torch_pipeline(case, "1f1b", rank),
+        "torch GPipe": lambda: torch_pipeline(case, "gpipe", rank),
     }
     for name in ("gpipe", "1f1b", "pipedream"):
         for backend in ("mpi", "gloo"):
             makers[f"ours {name} ({backend})"] = partial(_ours, case, name, rank, backend)
-    return {way: makers[way]() for way in (ways or makers)}
+    return {variant: makers[variant]() for variant in (variants or makers)}
 
 
 _TRANSPORTS: dict[str, Any] = {}
@@ -236,7 +237,7 @@ _TRANSPORTS: dict[str, Any] = {}
 def _ours(case: Case, name: str, rank: int, backend: str) -> Run:
     if backend not in _TRANSPORTS:
         _TRANSPORTS[backend] = _transport(backend, rank)
-    return our_way(case, name, rank, _TRANSPORTS[backend])[0]
+    return heturun_pipeline(case, name, rank, _TRANSPORTS[backend])[0]
 
 
 def _transport(backend: str, rank: int) -> Any:
@@ -251,22 +252,22 @@ def _transport(backend: str, rank: int) -> Any:
     return MpiTransport(MPI.COMM_WORLD, who=WorkerId(rank))
 
 
-def race(case: Case, ways: Sequence[str], rounds: int, rank: int) -> dict[str, list[float]]:
-    """Seconds per micro-batch of every way in every round, measured from meeting to meeting."""
+def measure(case: Case, variants: Sequence[str], rounds: int, rank: int) -> dict[str, list[float]]:
+    """Return seconds per micro-batch for each variant and round, measured between barriers."""
     barrier = Barrier()
-    runs = prepare(case, ways, rank)
+    runs = prepare(case, variants, rank)
     for run in runs.values():
         barrier()
         run(2)
         barrier()
-    times: dict[str, list[float]] = {way: [] for way in runs}
+    times: dict[str, list[float]] = {variant: [] for variant in runs}
     for _ in range(rounds):
-        for way, run in runs.items():
+        for variant, run in runs.items():
             barrier()
             start = time.perf_counter()
             run(case.batches)
             barrier()
-            times[way].append((time.perf_counter() - start) / (case.batches * MICROBATCHES))
+            times[variant].append((time.perf_counter() - start) / (case.batches * MICROBATCHES))
     return times
 
 
@@ -280,14 +281,14 @@ def worker(arguments: argparse.Namespace) -> None:
     dist.init_process_group("gloo", store=store, rank=rank, world_size=STAGES)
     results: dict[str, Any] = {}
     for name in arguments.models:
-        results[name] = race(CASES[name], arguments.ways, arguments.rounds, rank)
+        results[name] = measure(CASES[name], arguments.variants, arguments.rounds, rank)
     results["peak"] = MPI.COMM_WORLD.allgather(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024)
     if rank == 0:
         Path(arguments.output).write_text(json.dumps(results))
     dist.destroy_process_group()
 
 
-def launch(models: Sequence[str], ways: Sequence[str], rounds: int) -> dict[str, Any]:
+def launch(models: Sequence[str], variants: Sequence[str], rounds: int) -> dict[str, Any]:
     """Starts the two processes under mpirun and returns what they measured."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "TORCH_CPP_LOG_LEVEL": "ERROR"}
     mpirun = Path(sys.executable).parent / "mpirun"
@@ -299,8 +300,8 @@ def launch(models: Sequence[str], ways: Sequence[str], rounds: int) -> dict[str,
             "--store", str(Path(folder) / "store"), "--output", str(output),
             "--rounds", str(rounds), "--models", *models,
         ]  # fmt: skip
-        if ways:
-            command += ["--ways", *ways]
+        if variants:
+            command += ["--variants", *variants]
         subprocess.run(command, env=environment, check=True)
         return json.loads(output.read_text())  # type: ignore[no-any-return]
 
@@ -308,38 +309,38 @@ def launch(models: Sequence[str], ways: Sequence[str], rounds: int) -> dict[str,
 def show(name: str, times: dict[str, list[float]]) -> None:
     """A table: milliseconds per micro-batch, speed-up over the single process, share of the ceiling, ratio to torch."""
 
-    def ratio(base: str, way: str) -> float:
-        return statistics.median(a / b for a, b in zip(times[base], times[way], strict=True))
+    def ratio(base: str, variant: str) -> float:
+        return statistics.median(a / b for a, b in zip(times[base], times[variant], strict=True))
 
-    print(f"\n{name}: median of {len(times['single'])} rounds, {MICROBATCHES} micro-batches a batch")
-    print(f"{'way':40} {'ms/mb':>8} {'speed-up':>9} {'of ceiling':>11} {'x torch 1F1B':>13}")
-    for way, seconds in times.items():
-        each = "update per" in way or "pipedream" in way
+    print(f"\n{name}: median of {len(times['single'])} rounds, {MICROBATCHES} micro-batches per batch")
+    print(f"{'variant':40} {'ms/mb':>8} {'speed-up':>9} {'of ceiling':>11} {'x torch 1F1B':>13}")
+    for variant, seconds in times.items():
+        each = "update per" in variant or "pipedream" in variant
         base = "single, update per microbatch" if each else "single"
         ceiling = "two independent, update per microbatch" if each else "two independent"
-        pairs = 2 if way.startswith("two") else 1
+        pairs = 2 if variant.startswith("two") else 1
         print(
-            f"{way:40} {statistics.median(seconds) * 1e3:8.3f} {pairs * ratio(base, way):9.2f} "
-            f"{pairs * ratio(ceiling, way) / 2:11.2f} {pairs * ratio('torch 1F1B', way):13.2f}"
+            f"{variant:40} {statistics.median(seconds) * 1e3:8.3f} {pairs * ratio(base, variant):9.2f} "
+            f"{pairs * ratio(ceiling, variant) / 2:11.2f} {pairs * ratio('torch 1F1B', variant):13.2f}"
         )
 
 
 def show_memory(models: Sequence[str]) -> None:
-    """Peak resident memory per process and way, each way in a fresh pair of processes."""
+    """Print the peak resident memory per process, running each variant in a fresh pair of processes."""
     for name in models:
         print(f"\n{name}: peak memory of the two processes, MB")
-        for way in ("torch 1F1B", "torch GPipe", "ours 1f1b (mpi)", "ours gpipe (mpi)", "ours 1f1b (gloo)",
+        for variant in ("torch 1F1B", "torch GPipe", "ours 1f1b (mpi)", "ours gpipe (mpi)", "ours 1f1b (gloo)",
                     "ours gpipe (gloo)", "ours pipedream (mpi)"):  # fmt: skip
-            peak = launch([name], [way], 1)["peak"]
-            print(f"{way:40} {peak[0] / 1e6:8.1f} {peak[1] / 1e6:8.1f}")
+            peak = launch([name], [variant], 1)["peak"]
+            print(f"{variant:40} {peak[0] / 1e6:8.1f} {peak[1] / 1e6:8.1f}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--models", nargs="+", choices=CASES, default=list(CASES))
-    parser.add_argument("--ways", nargs="+", default=[])
+    parser.add_argument("--variants", "--ways", nargs="+", default=[], help="names of table rows (default: all)")
     parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--memory", action="store_true")
+    parser.add_argument("--memory", action="store_true", help="measure peak memory instead of speed")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--store", help=argparse.SUPPRESS)
     parser.add_argument("--output", help=argparse.SUPPRESS)
@@ -350,7 +351,7 @@ def main() -> None:
         show_memory(arguments.models)
     else:
         for name in arguments.models:
-            show(name, launch([name], arguments.ways, arguments.rounds)[name])
+            show(name, launch([name], arguments.variants, arguments.rounds)[name])
 
 
 if __name__ == "__main__":

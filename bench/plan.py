@@ -1,11 +1,11 @@
-"""Whether `heturun plan` is right: its three best plans for emulated clusters, run for real.
+"""Accuracy of `heturun plan`: run its three best plans on emulated clusters.
 
-    python bench/plan.py                  all clusters, one after the other
-    python bench/plan.py --only tight     one of them
+    python bench/plan.py                  all clusters
+    python bench/plan.py --only tight     one cluster
 
-Devices wait instead of computing (--emulate), each as long as its part of the model takes on a device of its speed;
-processes, transport, coordinator and averages are real. Right is: the measured order is the predicted one wherever two
-predictions are more than 3 % apart, and no error is above 8 %.
+Devices wait instead of computing (--emulate), each as long as its stage would take at its speed; processes, transport,
+coordinator and averaging are real. The exit status is 1 if a prediction is off by more than 8 %, or if two plans whose
+predictions differ by more than 3 % are measured in the opposite order.
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ from pipeline.simulation.perf.network import LinkSpeed  # noqa: E402
 from pipeline.sync.registry import SYNCHRONISERS  # noqa: E402
 
 BATCH, UPDATES, FORWARD_S = 8, 24, 0.012  # of a block on a device of speed 1; backwards take twice as long
-APART, WORST = 0.03, 0.08
-WAYS = tuple(
+ORDER_TOLERANCE, MAX_ERROR = 0.03, 0.08
+STRATEGIES = tuple(
     Strategy(schedule, parts, sync, sync == "allreduce", SYNCHRONISERS[sync].footprint)
     for schedule, parts, sync in (("pipedream", 1, "allreduce"), ("pipedream", 1, "preduce"), ("1f1b", 4, "allreduce"))
 )
 
 
 class Cluster(NamedTuple):
-    """Devices by speed, how many blocks each can hold in one version, and the weight of every block in time."""
+    """Device speeds, the memory of a device in blocks (one weight version each), and each block's relative time."""
 
     speeds: tuple[float, ...]
     blocks_that_fit: float
@@ -55,7 +55,7 @@ CLUSTERS = {
 
 
 def build_problem(cluster: Cluster) -> Problem:
-    """The cluster as the search is asked."""
+    """Describe the cluster as a planning problem."""
 
     def blocks(speed: float, parts: int) -> tuple[BlockCost, ...]:
         return tuple(
@@ -70,19 +70,19 @@ def build_problem(cluster: Cluster) -> Problem:
         kinds=tuple(
             DeviceKind(
                 name=f"{speed:g}",
-                costs={parts: blocks(speed, parts) for parts in {strategy.microbatches for strategy in WAYS}},
+                costs={parts: blocks(speed, parts) for parts in {strategy.microbatches for strategy in STRATEGIES}},
                 memory_bytes=cluster.blocks_that_fit * (1 << 20),
             )
             for speed in speeds
         ),
         devices=tuple((rcpu("localhost", at), speeds.index(speed)) for at, speed in enumerate(cluster.speeds)),
-        strategies=WAYS,
+        strategies=STRATEGIES,
         moments=0,
     )
 
 
-def words_of(problem: Problem, proposal: Proposal) -> list[str]:
-    """A training script, and the options with which its stages wait as long as the plan's would compute."""
+def argv_of(problem: Problem, proposal: Proposal) -> list[str]:
+    """Return a training command whose emulated stages take as long as the plan's."""
     strategy, start, forward_s = proposal.strategy, 0, {}
     for stage, (row, count) in enumerate(zip(proposal.assignment, proposal.counts, strict=True)):
         for pipeline, number in enumerate(row):
@@ -101,30 +101,30 @@ def words_of(problem: Problem, proposal: Proposal) -> list[str]:
     ]
 
 
-def mistakes(speeds: Sequence[tuple[float, float]]) -> list[str]:
-    """What is wrong with (predicted, measured) speeds of plans; nothing, if the planner is right."""
+def prediction_errors(speeds: Sequence[tuple[float, float]]) -> list[str]:
+    """Return the planner's errors, given (predicted, measured) speeds of its plans."""
     found = [
         f"plan {number} is {predicted / real - 1:+.1%} off"
         for number, (predicted, real) in enumerate(speeds, 1)
-        if abs(predicted / real - 1) > WORST
+        if abs(predicted / real - 1) > MAX_ERROR
     ]
     for (first, (a, real_a)), (second, (b, real_b)) in combinations(enumerate(speeds, 1), 2):
-        if abs(a / b - 1) > APART and (a > b) != (real_a > real_b):
+        if abs(a / b - 1) > ORDER_TOLERANCE and (a > b) != (real_a > real_b):
             found.append(f"plans {first} and {second} come out in the other order")
     return found
 
 
 def best_three(problem: Problem) -> list[SimulatedPlan]:
-    """As heturun plan finds them."""
+    """Return the three best plans, as `heturun plan` ranks them."""
     settings = settings_of(
         ROOT / "train_resnet.py", ["--emulate", "1,2", "--batch-size", str(BATCH), "--momentum", "0"]
     )
 
-    def pace(source: str, to: str) -> LinkSpeed:
+    def link_speed(source: str, to: str) -> LinkSpeed:
         return LinkSpeed(1e-4, 2e9)
 
     def simulate(proposal: Proposal) -> SimulatedPlan:
-        return simulate_proposal(settings, problem, pace, proposal, updates=UPDATES)
+        return simulate_proposal(settings, problem, link_speed, proposal, updates=UPDATES)
 
     return rank_proposals(simulate, search(problem), clock=lambda: 0.0, on_progress=lambda done, of: None)[:3]
 
@@ -138,10 +138,10 @@ def main() -> None:
             problem = build_problem(cluster)
             plans = best_three(problem)
             print(f"{name}: devices of speed {', '.join(map(str, cluster.speeds))}\n{table(plans)}", flush=True)
-            speeds = [(plan.samples_per_s, measured(words_of(problem, plan.proposal))) for plan in plans]
+            speeds = [(plan.samples_per_s, measured(argv_of(problem, plan.proposal))) for plan in plans]
             for number, (predicted, real) in enumerate(speeds, 1):
                 print(f"{number:>2} predicted {predicted:.2f}, measured {real:.2f}: {predicted / real - 1:+.1%}")
-            wrong += [f"{name}: {each}" for each in mistakes(speeds)]
+            wrong += [f"{name}: {each}" for each in prediction_errors(speeds)]
     sys.exit("\n".join(wrong) or None)
 
 

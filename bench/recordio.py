@@ -1,12 +1,12 @@
-"""How fast photographs are read from a .rec, beside torchvision's ImageFolder with the same transforms.
+"""Image loading speed from a .rec file, against torchvision's ImageFolder with the same transforms.
 
     python bench/recordio.py /data/imagenet/train                 a folder per class; packed into a temporary .rec first
     python bench/recordio.py FOLDER --workers 0 1 2 --images 2000 --rounds 9
 
-Both decode, cut out a random part, resize it to 224 pixels, flip and normalise, in as many processes, which hand over
-batches of 32. They take turns; a figure is the median of (our samples/s / theirs) in one round, and behind it the
-smallest and the largest. The clock starts when the first batch is there. Beside other work, look at the last column:
-there a second is one of processor time, of all processes together.
+Both decode, crop at random, resize to 224 pixels, flip and normalise, with the same number of loader workers and
+batches of 32. They are interleaved; a ratio is the median of (recordio / ImageFolder samples/s) within a round,
+followed by its range. Timing starts after the first batch. On a busy machine use the last column, which is based on the
+CPU time of all processes.
 """
 
 from __future__ import annotations
@@ -39,11 +39,10 @@ from pipeline.datasets.recordio.packing import Encoding, encode_records, list_im
 from pipeline.datasets.vision.imagefolder import NORMALISE, treatments
 
 SIDE, BATCH = 224, 32
-TARGET = 0.9  # of ImageFolder's samples/s
 
 
-def packed(folder: Path, stem: Path) -> Split:
-    """The images of the folder, in a .rec as they are."""
+def pack(folder: Path, stem: Path) -> Split:
+    """Pack the folder's images into a .rec file without re-encoding them."""
     images, _ = list_images(folder, (".jpeg", ".jpg", ".png"), recursive=True)
     with RecordWriter(stem) as writer:
         for record in encode_records(
@@ -53,42 +52,42 @@ def packed(folder: Path, stem: Path) -> Split:
     return record_split(open_records([stem.with_suffix(".rec")]), treatments(SIDE)[0], seed=0)
 
 
-def ours(split: Split, images: int, workers: int) -> Iterator[int]:
-    """The samples of one batch after the other."""
+def read_recordio(split: Split, images: int, workers: int) -> Iterator[int]:
+    """Load from RecordIO, and yield the size of each batch."""
     plan = TrainSampler(size=split.size, batch_size=BATCH)
     feed = MicrobatchFeed(split.inputs, plan, stop_microbatch=images // BATCH, workers=workers)
     return (len(tensors[0]) for _, tensors in feed)
 
 
-def torchvisions(folder: ImageFolder, images: int, workers: int) -> Iterator[int]:
+def read_image_folder(folder: ImageFolder, images: int, workers: int) -> Iterator[int]:
     sampler = RandomSampler(folder, replacement=True, num_samples=images)
     loader: Iterable[Any] = DataLoader(folder, batch_size=BATCH, sampler=sampler, num_workers=workers, drop_last=True)
     return (len(pixels) for pixels, _ in loader)
 
 
 class Speed(NamedTuple):
-    """Samples/s after the first batch, and samples per second of processor time, from beginning to end."""
+    """Samples per wall-clock second after the first batch, and per CPU second over the whole run."""
 
     by_clock: float
-    by_processor: float
+    by_cpu_time: float
 
 
 def measure(read: Callable[[int], Iterator[int]], workers: int) -> Speed:
-    used = processor_s()
+    used = cpu_time_s()
     batches = read(workers)
     first = next(batches)
     begin = time.perf_counter()
     rest = sum(batches)
     by_clock = rest / (time.perf_counter() - begin)
     del batches
-    gc.collect()  # the processes that read end now, and their time is known
-    return Speed(by_clock, (first + rest) / (processor_s() - used))
+    gc.collect()  # ends the loader workers, so that their CPU time is accounted for
+    return Speed(by_clock, (first + rest) / (cpu_time_s() - used))
 
 
-def processor_s() -> float:
-    """Seconds that this process and those that it has waited for have used."""
-    own, ended = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
-    return own.ru_utime + own.ru_stime + ended.ru_utime + ended.ru_stime
+def cpu_time_s() -> float:
+    """Return the CPU seconds of this process and of its finished children."""
+    this_process, children = resource.getrusage(resource.RUSAGE_SELF), resource.getrusage(resource.RUSAGE_CHILDREN)
+    return this_process.ru_utime + this_process.ru_stime + children.ru_utime + children.ru_stime
 
 
 def ratios(theirs: Iterable[float], mine: Iterable[float]) -> str:
@@ -99,11 +98,11 @@ def ratios(theirs: Iterable[float], mine: Iterable[float]) -> str:
 
 def main(argv: Sequence[str]) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("folder", type=Path, help="with a folder of images per class")
-    parser.add_argument("--workers", type=int, nargs="+", default=[0, 2], help="processes that read")
-    parser.add_argument("--images", type=int, default=640, help="read by each in a round")
+    parser.add_argument("folder", type=Path, help="directory with one subdirectory of images per class")
+    parser.add_argument("--workers", type=int, nargs="+", default=[0, 2], help="numbers of loader workers")
+    parser.add_argument("--images", type=int, default=640, help="images per loader and round")
     parser.add_argument("--rounds", type=int, default=5)
-    asked = parser.parse_args(argv)
+    options = parser.parse_args(argv)
     torch.set_num_threads(1)
     transform = v2.Compose(
         [
@@ -114,16 +113,16 @@ def main(argv: Sequence[str]) -> None:
             v2.Normalize(list(NORMALISE.mean), list(NORMALISE.std)),
         ]
     )
-    folder = ImageFolder(str(asked.folder), transform)
-    print(f"| processes | ImageFolder, samples/s | recordio, samples/s | ratio, {TARGET} wanted | by processor time |")
+    folder = ImageFolder(str(options.folder), transform)
+    print("| workers | ImageFolder, samples/s | recordio, samples/s | ratio | ratio by CPU time |")
     print("|---|---|---|---|---|")
     with tempfile.TemporaryDirectory() as temporary:
-        split = packed(asked.folder, Path(temporary) / "packed")
-        ways = partial(torchvisions, folder, asked.images), partial(ours, split, asked.images)
-        for workers in asked.workers:
-            rounds = [[measure(way, workers) for way in ways] for _ in range(asked.rounds)]
+        split = pack(options.folder, Path(temporary) / "packed")
+        readers = partial(read_image_folder, folder, options.images), partial(read_recordio, split, options.images)
+        for workers in options.workers:
+            rounds = [[measure(loader_kind, workers) for loader_kind in readers] for _ in range(options.rounds)]
             clocks, processors = (
-                [[speed[kind] for speed in way] for way in zip(*rounds, strict=True)] for kind in (0, 1)
+                [[speed[kind] for speed in loader_kind] for loader_kind in zip(*rounds, strict=True)] for kind in (0, 1)
             )
             speeds = " | ".join(f"{statistics.median(speeds):.0f}" for speeds in clocks)
             print(f"| {workers} | {speeds} | {ratios(*clocks)} | {ratios(*processors)} |", flush=True)

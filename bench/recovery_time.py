@@ -1,19 +1,19 @@
-"""How soon the others step on when a worker is killed or frozen, how soon it is back, and what 20 faults cost.
+"""Recovery from killed and frozen workers: the survivors' stall, the time to rejoin, and throughput under faults.
 
     python bench/recovery_time.py                          all, 20 rounds each and 5 minutes of faults: about 15 minutes
     python bench/recovery_time.py --only kill --rounds 5   only one of kill (with restarts), freeze, throughput
     python bench/recovery_time.py --minutes 1              a shorter throughput run
 
-Real jobs under heturun: emulated stages (they wait instead of computing), the real schedule, transport, coordinator and
-synchroniser. Faults come from outside, at seeded times; everything is read from the workers' diaries (HETURUN_DIARY).
+Jobs run under heturun with emulated stages and the real schedule, transport, coordinator and synchroniser. Faults are
+injected from outside at seeded times. All measurements come from the workers' event logs (HETURUN_DIARY).
 
-step on       the longest interval between two successive updates of any worker of the other pipelines that touches the
-              3 s (frozen: heartbeat timeout + 3 s) after the fault; an undisturbed interval is part of it
-restart       from the start of the later of the restarted pipeline's processes to its first update on all stages
-pause         the longest interval between two updates of the giver in the half second around the copy, and how long
-              it held its weights for it
-kept          batches done / (alive seconds x batches per second of one replica before the first fault); a replica is
-              dead from its kill until its process says hello, or from SIGSTOP to SIGCONT: rejoining counts as loss
+stall         the longest interval between two updates of any worker of the other pipelines that overlaps the 3 s
+              (freeze: heartbeat timeout + 3 s) after the fault; it includes one normal step
+restart       from the start of the restarted pipeline's last process to its first update on all stages
+state source  the replica that sends its state: how long it pauses for the copy, and its longest step in the half
+              second around it
+kept          batches done / (live replica seconds x one replica's batches/s before the first fault); a replica is
+              down from its kill until its new process registers, or from SIGSTOP to SIGCONT: rejoining counts as loss
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from bench.fault_injection import FaultyJob, longest_pause, process_start
 
-EVER = 1_000_000  # updates that no run here comes to
+ENDLESS = 1_000_000  # more updates than any run reaches
 WATCH_S = 3.0
 CALM_S = 1.0
-PATIENCE_S = 180.0
-ALIVE_S = 3.0  # whoever has stepped within so long may be the next victim
+TIMEOUT_S = 180.0
+ALIVE_S = 3.0  # a pipeline that has updated within this time may be the next victim
 
 
 @contextmanager
 def job(
-    *, stages: int, pipelines: int, step_ms: float, heartbeat_s: float, sync: Sequence[str], steps: int = EVER
+    *, stages: int, pipelines: int, step_ms: float, heartbeat_s: float, sync: Sequence[str], steps: int = ENDLESS
 ) -> Iterator[FaultyJob]:
     """A running job of emulated replicas whose batches take `step_ms`."""
     with tempfile.TemporaryDirectory(prefix="chaos-") as folder:
@@ -52,12 +52,12 @@ def job(
             "--heartbeat-timeout", f"{heartbeat_s:g}", *sync,
         ]  # fmt: skip
         with FaultyJob(Path(folder), stages=stages, pipelines=pipelines, options=options, restarts=99) as running:
-            running.wait_for_updates(20, within_s=PATIENCE_S)
+            running.wait_for_updates(20, within_s=TIMEOUT_S)
             yield running
 
 
-def stepped_on(running: FaultyJob, victim: int, fault: float, within_s: float) -> float:
-    """The longest interval between updates of anybody but the victim after the fault."""
+def survivors_stall(running: FaultyJob, victim: int, fault: float, within_s: float) -> float:
+    """Return the longest interval between updates of the surviving pipelines after the fault."""
     pauses = []
     for pipeline in range(running.pipelines):
         for stage in range(running.stages):
@@ -67,9 +67,9 @@ def stepped_on(running: FaultyJob, victim: int, fault: float, within_s: float) -
     return max(pauses)
 
 
-def back(running: FaultyJob, victim: int, after: float) -> float:
-    """When all stages of a pipeline have made their first update since they joined."""
-    joined = running.wait_for("joined", running.stages, pipeline=victim, after=after, within_s=PATIENCE_S)
+def rejoined_at(running: FaultyJob, victim: int, after: float) -> float:
+    """Return the time by which all stages of a pipeline have made their first update since rejoining."""
+    joined = running.wait_for("joined", running.stages, pipeline=victim, after=after, within_s=TIMEOUT_S)
     since = max(entry.time for entry in joined)
     firsts = [
         running.wait_for("update", pipeline=victim, stage=stage, after=since)[0].time for stage in range(running.stages)
@@ -85,11 +85,11 @@ def measure_kills(rounds: int, seed: int, **shape: object) -> Iterator[str]:
             time.sleep(CALM_S * random.uniform(1.0, 2.0))
             victim, stage = random.randrange(running.pipelines), random.randrange(running.stages)
             killed = running.kill(victim, stage=stage)
-            begun = running.wait_for("start", running.stages, pipeline=victim, after=killed, within_s=PATIENCE_S)
-            started = max(process_start(entry.values["pid"]) for entry in begun)
-            starts.append(back(running, victim, killed) - started)
+            start_events = running.wait_for("start", running.stages, pipeline=victim, after=killed, within_s=TIMEOUT_S)
+            started = max(process_start(entry.values["pid"]) for entry in start_events)
+            starts.append(rejoined_at(running, victim, killed) - started)
             time.sleep(CALM_S)
-            stalls.append(stepped_on(running, victim, killed, WATCH_S))
+            stalls.append(survivors_stall(running, victim, killed, WATCH_S))
             for taken in running.entries("took", pipeline=victim, after=killed):
                 given = running.entries("gave", pipeline=taken.values["giver"], stage=taken.stage, after=killed)
                 equal = [entry for entry in given if entry.values["state"] == taken.values["state"]]
@@ -104,11 +104,11 @@ def measure_kills(rounds: int, seed: int, **shape: object) -> Iterator[str]:
                 ]
                 pauses.append(longest_pause(times, equal[-1].time - 0.25, equal[-1].time + 0.25))
             print(f"kill: others {stalls[-1]:.3f} s, back after {starts[-1]:.1f} s", file=sys.stderr, flush=True)
-    yield row("step on after kill -9", stalls, "s", "0.5 s")
-    yield row("restart: process start to first update", starts, "s", "10 s")
-    yield row("the giver holds its weights", [1e3 * hold for hold in holds], "ms", "")
-    yield row("the giver's longest step around the copy", [1e3 * pause for pause in pauses], "ms", "100 ms")
-    yield f"| copies equal bit for bit | {same} of {same} | | | all |"
+    yield row("stall after kill -9", stalls, "s")
+    yield row("restart: process start to first update", starts, "s")
+    yield row("state source: pause for the copy", [1e3 * hold for hold in holds], "ms")
+    yield row("state source: longest step around the copy", [1e3 * pause for pause in pauses], "ms")
+    yield f"| copies equal bit for bit | {same} of {same} | | |"
 
 
 def measure_freezes(rounds: int, seed: int, *, heartbeat_s: float, **shape: object) -> Iterator[str]:
@@ -121,15 +121,14 @@ def measure_freezes(rounds: int, seed: int, *, heartbeat_s: float, **shape: obje
             frozen = running.freeze(victim, stage=stage)
             time.sleep(heartbeat_s + 1.5)
             thawed = running.thaw(victim, stage=stage)
-            returns.append(back(running, victim, thawed) - thawed)
-            stalls.append(stepped_on(running, victim, frozen, heartbeat_s + WATCH_S))
+            returns.append(rejoined_at(running, victim, thawed) - thawed)
+            stalls.append(survivors_stall(running, victim, frozen, heartbeat_s + WATCH_S))
             print(f"freeze: others {stalls[-1]:.3f} s, back after {returns[-1]:.2f} s", file=sys.stderr, flush=True)
-    target = f"{heartbeat_s + 0.3:g} s"
-    yield row(f"step on after SIGSTOP, heartbeat {heartbeat_s:g} s", stalls, "s", target)
-    yield row("SIGCONT to first update", returns, "s", "")
+    yield row(f"stall after SIGSTOP, heartbeat {heartbeat_s:g} s", stalls, "s")
+    yield row("SIGCONT to first update", returns, "s")
 
 
-def stepping(running: FaultyJob, now: float) -> set[int]:
+def active_pipelines(running: FaultyJob, now: float) -> set[int]:
     """The pipelines that have made an update lately."""
     return {p for p in range(running.pipelines) if running.entries("update", pipeline=p, after=now - ALIVE_S)}
 
@@ -153,7 +152,7 @@ def measure_throughput(minutes: float, faults: int, seed: int, *, step_ms: float
                 dead.append((victim, since, running.thaw(victim)))
                 thaws.remove(thaw)
             due = done < faults and first + moments[done] <= now
-            if due and (alive := stepping(running, now) - {frozen for _, frozen, _ in thaws}):
+            if due and (alive := active_pipelines(running, now) - {frozen for _, frozen, _ in thaws}):
                 done += 1
                 victim = random.choice(sorted(alive))
                 if random.random() < 2 / 3:
@@ -180,28 +179,27 @@ def measure_throughput(minutes: float, faults: int, seed: int, *, step_ms: float
     kept = after / (alive_s * rate)
     yield (
         f"| throughput kept, {pipelines} replicas, {faults} faults in {minutes:g} min | {kept:.1%} "
-        f"| {alive_s / pipelines / (end - first):.1%} alive | {rate:.1f} batches/s each (ideal {1e3 / step_ms:.1f}) "
-        "| 97.7 % |"
+        f"| {alive_s / pipelines / (end - first):.1%} alive | {rate:.1f} batches/s each (ideal {1e3 / step_ms:.1f}) |"
     )
 
 
-def row(what: str, values: Sequence[float], unit: str, target: str) -> str:
+def row(what: str, values: Sequence[float], unit: str) -> str:
     digits = 0 if unit == "ms" else 2
     numbers = [f"{number:.{digits}f} {unit}" for number in (median(values), min(values), max(values))]
-    return f"| {what} | {numbers[0]} | {numbers[1]} to {numbers[2]} | {len(values)} | {target} |"
+    return f"| {what} | {numbers[0]} | {numbers[1]} to {numbers[2]} | {len(values)} |"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=20, help="kills, and freezes")
-    parser.add_argument("--minutes", type=float, default=5.0, help="of the throughput run")
-    parser.add_argument("--faults", type=int, default=20, help="in the throughput run")
+    parser.add_argument("--rounds", type=int, default=20, help="number of kills, and of freezes")
+    parser.add_argument("--minutes", type=float, default=5.0, help="duration of the throughput run")
+    parser.add_argument("--faults", type=int, default=20, help="faults in the throughput run")
     parser.add_argument("--only", choices=["kill", "freeze", "throughput"], action="append", help="may be repeated")
-    parser.add_argument("--stages", type=int, default=2, help="of the jobs with kills and freezes")
-    parser.add_argument("--pipelines", type=int, default=3, help="of the jobs with kills and freezes")
-    parser.add_argument("--replicas", type=int, default=8, help="of the throughput run, one stage each")
+    parser.add_argument("--stages", type=int, default=2, help="stages of the kill and freeze jobs")
+    parser.add_argument("--pipelines", type=int, default=3, help="pipelines of the kill and freeze jobs")
+    parser.add_argument("--replicas", type=int, default=8, help="single-stage replicas of the throughput run")
     parser.add_argument("--step-ms", type=float, default=40.0, help="a batch's emulated forward and backward")
-    parser.add_argument("--heartbeat", type=float, default=1.0, help="seconds")
+    parser.add_argument("--heartbeat", type=float, default=1.0, help="heartbeat timeout in seconds")
     parser.add_argument("--sync", default="--preduce", help="flags of the synchroniser")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--out", type=Path, help="also write the table to this Markdown file")
@@ -215,8 +213,8 @@ def main() -> None:
         f"{options.step_ms:g} ms batches, 1 MB per stage, {options.sync}; {os.cpu_count()} cores, load "
         f"{os.getloadavg()[0]:.1f} at the start",
         "",
-        "| | median | range | of | target |",
-        "|---|---|---|---|---|",
+        "| | median | range | trials |",
+        "|---|---|---|---|",
     ]
     if "kill" in wanted:
         lines += measure_kills(options.rounds, options.seed, **shape)

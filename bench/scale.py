@@ -1,10 +1,10 @@
-"""What it takes to predict and to plan: seconds of one core, and memory.
+"""CPU time and memory of `heturun simulate` and `heturun plan` on large problems.
 
     python bench/scale.py
     python bench/scale.py --only search
 
-Predicted are 100 updates of 1,024 pipelines of 4 stages; searched is the best way to train 24 blocks on 32 devices of
-four speeds, eight on each host.
+The simulation covers 100 updates of 1,024 pipelines with 4 stages. The search places 24 blocks on 32 devices of four
+speeds, eight per host.
 """
 
 from __future__ import annotations
@@ -31,22 +31,22 @@ from pipeline.sync.registry import SYNCHRONISERS  # noqa: E402
 
 STAGES, PIPELINES, UPDATES = 4, 1024, 100
 SPEEDS, PER_HOST, BLOCKS = (1.0, 0.8, 0.6, 0.4), 8, 24
-WAYS = tuple(
+STRATEGIES = tuple(
     Strategy(schedule, parts, sync, sync == "allreduce", SYNCHRONISERS[sync].footprint)
     for schedule, parts in (("pipedream", 1), ("1f1b", 4))
     for sync in ("allreduce", "preduce")
 )
 
 
-def simulated(sync: str, pipelines: int) -> float:
-    """Simulates the large job; its seconds."""
-    words = f"--emulate 5,10 --batch-size 8 --max-steps {UPDATES} --sync {sync}"
-    settings = settings_of(ROOT / "train_resnet.py", words.split())
+def time_simulation(sync: str, pipelines: int) -> float:
+    """Return the CPU seconds needed to simulate the large job."""
+    flags = f"--emulate 5,10 --batch-size 8 --max-steps {UPDATES} --sync {sync}"
+    settings = settings_of(ROOT / "train_resnet.py", flags.split())
     return timed(lambda: predict(settings, grid(STAGES, pipelines), profile=None))
 
 
-def searched(room_gb: float) -> float:
-    """Searches for a plan where every device has so much memory."""
+def time_search(memory_gb: float) -> float:
+    """Return the CPU seconds needed to search for a plan, with `memory_gb` of memory per device."""
     kinds = tuple(
         DeviceKind(
             name=f"speed {speed:g}",
@@ -58,15 +58,15 @@ def searched(room_gb: float) -> float:
                     )
                     for n in range(BLOCKS)
                 )
-                for parts in {strategy.microbatches for strategy in WAYS}
+                for parts in {strategy.microbatches for strategy in STRATEGIES}
             },
-            memory_bytes=room_gb * 1e9,
+            memory_bytes=memory_gb * 1e9,
         )
         for speed in SPEEDS
     )  # fmt: skip
     devices = tuple((rgpu(f"w{host}", number), host) for host in range(len(SPEEDS)) for number in range(PER_HOST))
     problem = Problem(
-        kinds=kinds, devices=devices, strategies=WAYS, moments=1, input_bytes=1 << 20,
+        kinds=kinds, devices=devices, strategies=STRATEGIES, moments=1, input_bytes=1 << 20,
         message_s=lambda source, to, nbytes: 1e-4 + nbytes / (2e9 if source == to else 1.25e9),
     )  # fmt: skip
     return timed(lambda: search(problem))
@@ -78,28 +78,32 @@ def timed(act: Callable[[], object]) -> float:
     return process_time() - began
 
 
-def and_memory(measure: Callable[..., float], given: Sequence[object]) -> tuple[float, int]:
-    """What it took, and the most memory that its process had."""
+def with_peak_memory(measure: Callable[..., float], given: Sequence[object]) -> tuple[float, int]:
+    """Return the measured seconds and the peak memory of this process."""
     return measure(*given), peak_memory_bytes("cpu")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", default="", metavar="TEXT", help="lines with this text")
-    parser.add_argument("--pipelines", type=int, default=PIPELINES, metavar="N", help="of the large job")
+    parser.add_argument("--only", default="", metavar="TEXT", help="run only rows that contain this text")
+    parser.add_argument("--pipelines", type=int, default=PIPELINES, metavar="N", help="pipelines to simulate")
     options = parser.parse_args()
-    print(f"{'':46} {'core seconds':>12} {'memory':>8}")
+    print(f"{'':46} {'CPU seconds':>12} {'memory':>8}")
     jobs = [
-        (f"simulate {options.pipelines} x {STAGES}, {UPDATES} updates, {sync}", simulated, (sync, options.pipelines))
+        (
+            f"simulate {options.pipelines} x {STAGES}, {UPDATES} updates, {sync}",
+            time_simulation,
+            (sync, options.pipelines),
+        )
         for sync in ("allreduce", "preduce")
     ]
     jobs += [
-        (f"search, {len(SPEEDS) * PER_HOST} devices of {memory_limit:g} GB", searched, (memory_limit,))
+        (f"search, {len(SPEEDS) * PER_HOST} devices of {memory_limit:g} GB", time_search, (memory_limit,))
         for memory_limit in (inf, 4.0)
     ]
     for name, measure, given in (job for job in jobs if options.only in job[0]):
-        with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as alone:
-            seconds, memory = alone.submit(and_memory, measure, given).result()
+        with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as fresh_process:
+            seconds, memory = fresh_process.submit(with_peak_memory, measure, given).result()
         print(f"{name:46} {seconds:12.1f} {memory / 1e9:5.2f} GB", flush=True)
 
 

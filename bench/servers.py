@@ -1,22 +1,21 @@
-"""How fast weights travel to servers and back, over links of their own (network namespaces, `tc tbf`).
+"""Push and pull speed of the parameter servers over rate-limited links (network namespaces, `tc tbf`).
 
     python bench/servers.py                                 all parts; about 4 minutes
-    python bench/servers.py --parts link --rounds 9         only some
+    python bench/servers.py --parts link --rounds 9         selected parts
     python bench/servers.py --parts loopback --sizes-mb 10  needs no root
 
-    loopback, link   push and pull against as many bytes sent both ways at once between two plain sockets
-    shared           four servers against one, each behind a link of 100 Mbit/s
-    2bit             pushes alone, made small, against whole ones, over 100 Mbit/s
-    overlap          iterations of `--kvstore dist_sync` whose pushes and pulls go on beside the computing, against
-                     those that wait for them, over 100 Mbit/s; of a model with the proportions of VGG-16, whose last
-                     three of 16 layers have 89 % of the weights, on a device that needs as long for an iteration as
-                     the link for the weights (the worker sleeps meanwhile)
-    async            the same of `--kvstore dist_async`
+    loopback, link   push and pull against a full-duplex transfer of the same size between plain sockets
+    shared           four servers against one, each behind a 100 Mbit/s link
+    2bit             2-bit pushes against uncompressed ones, over 100 Mbit/s
+    overlap          `--kvstore dist_sync` with communication overlapping computation against without, over
+                     100 Mbit/s. The model has VGG-16's proportions (the last 3 of 16 layers hold 89 % of the weights);
+                     its emulated device takes as long per iteration as the link takes to transfer the weights
+    async            the same for `--kvstore dist_async`
 
-The servers are real ones, in processes and on hosts of their own. A worker, whose link has 1 Gbit/s, talks to them as a
-synchroniser does, over the mesh, and does nothing else. Both ways of a part take turns round after round; times are
-medians, "x" is the median of (first time / second time) within a round, then come the middle half of these, and the
-ratio of the best times of both, which other work on the machine has disturbed least.
+The servers are real processes, each on its own emulated host. One worker with a 1 Gbit/s link talks to them over the
+peer-to-peer TCP transport, as a synchroniser does. The two variants of a part are interleaved round by round. Times are
+medians. "ratio" is the median of (baseline time / variant time) within a round; it is followed by its interquartile
+range and by the ratio of the best times, which other load has disturbed least.
 """
 
 from __future__ import annotations
@@ -46,14 +45,17 @@ ROOT = Path(__file__).resolve().parent.parent
 WORKER_LINK, SLOW_LINK, SLOW_BITS_S = "1gbit", "100mbit", 1e8
 TIMEOUT_S = 60.0
 LIMIT_S = 280.0  # for one part
-THRESHOLD = 0.5  # of 2bit; a fifth of what is pushed reaches it
+THRESHOLD = 0.5  # of 2bit; a fifth of the pushed elements reach it
 
 
 @dataclass(frozen=True, kw_only=True)
-class Way:
-    """Weights go to so many servers, small or whole, and come back or not; without servers, bytes to a plain socket.
+class Variant:
+    """One kind of transfer: to `servers` servers, optionally compressed, with or without a pull.
 
-    trains: iterations with this kvstore, whose messages may travel while it computes (`overlaps`).
+    Attributes:
+        servers: 0 sends the bytes to a plain socket instead.
+        trains: run training iterations with this kvstore.
+        overlaps: overlap their communication with computation.
     """
 
     name: str
@@ -66,48 +68,47 @@ class Way:
 
 @dataclass(frozen=True, kw_only=True)
 class Part:
-    """Two ways to be compared; `link` is that of each server, None: all is on one host."""
+    """A baseline and a variant to compare; `link` is each server's link rate, or None for loopback."""
 
-    ways: tuple[Way, Way]
+    variants: tuple[Variant, Variant]
     sizes_mb: tuple[float, ...]
     link: str | None
-    target: float | None = None  # the second way is so many times as fast as the first
 
     @property
     def servers(self) -> int:
-        return max(way.servers for way in self.ways)
+        return max(variant.servers for variant in self.variants)
 
 
-RAW, SERVED = Way(name="raw, both ways at once", servers=0), Way(name="push and pull")
+RAW, SERVED = Variant(name="raw, both ways at once", servers=0), Variant(name="push and pull")
 PARTS: Mapping[str, Part] = {
-    "loopback": Part(ways=(RAW, SERVED), sizes_mb=(1, 10, 100), link=None),
-    "link": Part(ways=(RAW, SERVED), sizes_mb=(1, 10, 100), link="1gbit", target=0.85),
+    "loopback": Part(variants=(RAW, SERVED), sizes_mb=(1, 10, 100), link=None),
+    "link": Part(variants=(RAW, SERVED), sizes_mb=(1, 10, 100), link="1gbit"),
     "shared": Part(
-        ways=(Way(name="one server"), Way(name="four servers", servers=4)),
+        variants=(Variant(name="one server"), Variant(name="four servers", servers=4)),
         sizes_mb=(10, 40),
         link=SLOW_LINK,
-        target=3.5,
     ),
     "2bit": Part(
-        ways=(Way(name="push", pulls=False), Way(name="2bit push", pulls=False, compressor=f"2bit:{THRESHOLD}")),
+        variants=(
+            Variant(name="push", pulls=False),
+            Variant(name="2bit push", pulls=False, compressor=f"2bit:{THRESHOLD}"),
+        ),
         sizes_mb=(10, 40),
         link=SLOW_LINK,
-        target=8.0,
     ),
     **{
         name: Part(
-            ways=(
-                Way(name="push, pull and computing in turn", trains=kvstore),
-                Way(name="at once", trains=kvstore, overlaps=True),
+            variants=(
+                Variant(name="no overlap", trains=kvstore),
+                Variant(name="overlapped", trains=kvstore, overlaps=True),
             ),
             sizes_mb=(5,),
             link=SLOW_LINK,
-            target=1.25,
         )
         for name, kvstore in (("overlap", "dist_sync"), ("async", "dist_async"))
     },
 }
-ITERATIONS = 4  # that are timed together, so that what is left of the last pull counts little
+ITERATIONS = 4  # timed together, so that the tail of the last pull matters little
 
 
 # --- the table
@@ -115,7 +116,7 @@ ITERATIONS = 4  # that are timed together, so that what is left of the last pull
 
 @dataclass(frozen=True)
 class Row:
-    """A size of a part: seconds of both ways in every round."""
+    """The seconds of both variants in each round, for one part and size."""
 
     part: str
     size_mb: float
@@ -128,37 +129,37 @@ class Row:
 
 
 def markdown(rows: Sequence[Row]) -> str:
-    """The table of the documentation."""
-    lines = ["| part | MB | | ms | | ms | x | middle half | of the best | target |"]
-    lines += ["|---|---:|---|---:|---|---:|---:|---|---:|---:|"]
+    """Format the rows as a Markdown table."""
+    lines = ["| part | MB | baseline | ms | variant | ms | ratio | interquartile range | ratio of best |"]
+    lines += ["|---|---:|---|---:|---|---:|---:|---|---:|"]
     return "\n".join([*lines, *map(_line, rows)])
 
 
 def _line(row: Row) -> str:
     part = PARTS[row.part]
     cells = [row.part, f"{row.size_mb:g}"]
-    for way, seconds in zip(part.ways, (row.first_s, row.second_s), strict=True):
-        cells += [way.name, f"{statistics.median(seconds) * 1e3:.1f}"]
+    for variant, seconds in zip(part.variants, (row.first_s, row.second_s), strict=True):
+        cells += [variant.name, f"{statistics.median(seconds) * 1e3:.1f}"]
     low, middle, high = statistics.quantiles(row.ratios, n=4, method="inclusive")
     cells += [f"**{middle:.2f}**", f"{low:.2f} to {high:.2f}", f"{min(row.first_s) / min(row.second_s):.2f}"]
-    return f"| {' | '.join([*cells, '' if part.target is None else f'{part.target:g}'])} |"
+    return f"| {' | '.join(cells)} |"
 
 
 # --- the worker
 
 
-class Alone:
-    """The groups of a replica that has no others: `replicas.conversation.Groups`."""
+class SingleReplicaGroups:
+    """The `replicas.sync_driver.Groups` of a replica without peers."""
 
     live: tuple[int, ...] = (0,)
     fenced = False
     generations: Mapping[int, int] = {}
     lost_servers: frozenset[int] = frozenset()
 
-    def nobody(self, *_: Any) -> Any:
-        raise AssertionError("pushes meet nobody")
+    def unexpected(self, *_: Any) -> Any:
+        raise AssertionError("a push needs no peers")
 
-    clock = pushed = nobody
+    clock = pushed = unexpected
 
     def ready(self, step: int, scope: str = "") -> Any:
         from concurrent.futures import Future
@@ -171,7 +172,7 @@ class Alone:
 
 
 def work(part: Part, servers: Sequence[str], raw: str, rounds: int, sizes_mb: Sequence[float]) -> list[list[Any]]:
-    """[size in MB, seconds of the first way in every round, of the second] for every size."""
+    """Return [size in MB, the baseline's seconds per round, the variant's] for each size."""
     import torch
 
     from pipeline.core.peers import server
@@ -183,44 +184,47 @@ def work(part: Part, servers: Sequence[str], raw: str, rounds: int, sizes_mb: Se
     found = []
     for number, size_mb in enumerate(sizes_mb):
         x = torch.randn(int(size_mb * 1e6) // 4, generator=torch.Generator().manual_seed(number)) * 0.4
-        places = range(2 * number, 2 * number + 2)  # a stage each, so that servers keep them apart
-        make = training if part.ways[0].trains else served
-        goes = [make(way, x, p2p, at) if way.servers else plain(x, raw) for way, at in zip(part.ways, places)]  # noqa: B905
-        for go in goes:  # connections, and memory that is used again
-            go(), go()
-        times = [[timed(go) for go in goes] for _ in range(rounds)]
+        places = range(2 * number, 2 * number + 2)  # one stage per variant, so that the servers keep them separate
+        make = training if part.variants[0].trains else server_transfer
+        transfers = [
+            make(variant, x, p2p, at) if variant.servers else socket_transfer(x, raw)
+            for variant, at in zip(part.variants, places, strict=True)
+        ]
+        for transfer in transfers:  # warm up connections and buffers
+            transfer(), transfer()
+        times = [[timed(transfer) for transfer in transfers] for _ in range(rounds)]
         found.append([size_mb, *map(list, zip(*times, strict=True))])
     p2p.close()
     return found
 
 
-def timed(go: Callable[[], object]) -> float:
+def timed(transfer: Callable[[], object]) -> float:
     begin = time.perf_counter()
-    go()
+    transfer()
     return time.perf_counter() - begin
 
 
-def served(way: Way, x: Any, p2p: Any, stage: int) -> Callable[[], object]:
-    """Pushes x, which the servers add to what they have, and may pull the sum."""
+def server_transfer(variant: Variant, x: Any, p2p: Any, stage: int) -> Callable[[], object]:
+    """Return a function that pushes x, which the servers accumulate, and optionally pulls the sum."""
     from pipeline.replicas.parameter_server import sharding
     from pipeline.replicas.sync_driver import CommContext, MixStats, drive_generator
     from pipeline.sync.compression import make_compressor
     from pipeline.sync.parameter_server.client import ParameterServerClient
 
-    comm_context = CommContext(Alone(), p2p, MixStats(), stage, 0, shares=sharding.even(way.servers))
-    compressor = None if way.compressor is None else make_compressor(way.compressor, None)
-    weights = ParameterServerClient(compressor=compressor, rules={"compressor": way.compressor})
+    comm_context = CommContext(SingleReplicaGroups(), p2p, MixStats(), stage, 0, shares=sharding.even(variant.servers))
+    compressor = None if variant.compressor is None else make_compressor(variant.compressor, None)
+    weights = ParameterServerClient(compressor=compressor, rules={"compressor": variant.compressor})
     weights.begin(())
     assert drive_generator(weights.start(x), comm_context) is not None, "the servers did not answer"
 
-    def go() -> None:
-        assert drive_generator(weights.add(x, factor=1e-3, reply=way.pulls), comm_context) is not None
+    def transfer() -> None:
+        assert drive_generator(weights.add(x, factor=1e-3, reply=variant.pulls), comm_context) is not None
 
-    return go
+    return transfer
 
 
-def training(way: Way, x: Any, p2p: Any, stage_number: int) -> Callable[[], object]:
-    """Iterations of a model with about as many weights as x."""
+def training(variant: Variant, x: Any, p2p: Any, stage_number: int) -> Callable[[], object]:
+    """Return a function that trains a model with about as many weights as x for some iterations."""
     import torch
 
     from bench.emulated_vgg import layers
@@ -236,7 +240,7 @@ def training(way: Way, x: Any, p2p: Any, stage_number: int) -> Callable[[], obje
     from pipeline.sync import make_synchroniser
     from pipeline.train.lr.schedules import make_optimizer_factory
 
-    seconds, settings = x.nbytes * 8 / SLOW_BITS_S, Settings(kvstore=way.trains)
+    seconds, settings = x.nbytes * 8 / SLOW_BITS_S, Settings(kvstore=variant.trains)
     blocks = [BlockModule(at, f"{at}.", layer) for at, layer in enumerate(layers(x.numel(), seconds))]
     stage, sync = (
         Stage([Chunk(blocks)], make_optimizer_factory(settings), device=torch.device("cpu")),
@@ -244,20 +248,20 @@ def training(way: Way, x: Any, p2p: Any, stage_number: int) -> Callable[[], obje
     )
     vector = StageVector(stage, gradients=sync.updates_elsewhere)
     sync.begin(vector.read(), vector.parts)
-    comm_context = CommContext(Alone(), p2p, MixStats(), stage_number, 0, shares=(1.0,))
-    beside = ThreadRunner("exchanging gradients", longest_s=TIMEOUT_S)
-    watching = partial(EarlyGradients, stage.weights, vector, late=frozenset(), background=beside)
-    early = (lambda send: watching(send=send)) if way.overlaps else None
+    comm_context = CommContext(SingleReplicaGroups(), p2p, MixStats(), stage_number, 0, shares=(1.0,))
+    runner = ThreadRunner("exchanging gradients", longest_s=TIMEOUT_S)
+    watching = partial(EarlyGradients, stage.weights, vector, late=frozenset(), background=runner)
+    early = (lambda send: watching(send=send)) if variant.overlaps else None
     mixer, reducer = NoMixer(), NoReducer()
     if sync.updates_elsewhere:
-        kind = ReceivingMixer if way.overlaps else Mixer
-        mixer = kind(vector, sync, comm_context, guard=nullcontext(), background=beside, early=early)
+        kind = ReceivingMixer if variant.overlaps else Mixer
+        mixer = kind(vector, sync, comm_context, guard=nullcontext(), background=runner, early=early)
     else:
         reducer = SynchroniserReducer(
-            stage.weights, vector, sync, comm_context, mixer, early, beside if way.overlaps else None
+            stage.weights, vector, sync, comm_context, mixer, early, runner if variant.overlaps else None
         )
 
-    def go() -> None:
+    def transfer() -> None:
         for iteration in range(ITERATIONS):
             (y,) = stage.forward(iteration, (torch.ones(1),))
             reducer.open()
@@ -270,27 +274,27 @@ def training(way: Way, x: Any, p2p: Any, stage_number: int) -> Callable[[], obje
             mixer.mix()
         stage.weights.reach()
 
-    return go
+    return transfer
 
 
-def plain(x: Any, address: str) -> Callable[[], object]:
-    """Sends as many bytes to a `plain_peer`, which sends as many meanwhile."""
+def socket_transfer(x: Any, address: str) -> Callable[[], object]:
+    """Return a function that exchanges x's size in bytes with a `plain_peer`, in both directions at once."""
     from pipeline.cluster.channel import split_address
 
     sock = socket.create_connection(split_address(address))
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     mine, theirs = memoryview(x.numpy()).cast("B"), memoryview(bytearray(x.nbytes))
 
-    def go() -> None:
+    def transfer() -> None:
         sock.sendall(x.nbytes.to_bytes(8, "big"))
-        both_ways(sock, mine, theirs)
-        assert sock.recv(1) == b"!", "the other end has not everything"
+        send_and_receive(sock, mine, theirs)
+        assert sock.recv(1) == b"!", "the peer did not receive everything"
 
-    return go
+    return transfer
 
 
-def both_ways(sock: socket.socket, mine: memoryview, theirs: memoryview) -> None:
-    """Sends all of one while the other fills up."""
+def send_and_receive(sock: socket.socket, mine: memoryview, theirs: memoryview) -> None:
+    """Send `mine` while receiving into `theirs`."""
     sender = threading.Thread(target=sock.sendall, args=(mine,))
     sender.start()
     fill(sock, theirs)
@@ -306,16 +310,16 @@ def fill(sock: socket.socket, view: memoryview) -> None:
 
 
 def plain_peer(address: str) -> None:
-    """Says where it listens, and answers connections one after another until it is killed."""
+    """Print the listening address, then serve connections until killed."""
     listener = socket.create_server((address, 0))
     print(f"raw {address}:{listener.getsockname()[1]}", flush=True)
     while True:
         sock, _ = listener.accept()
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        threading.Thread(target=answer_plainly, args=(sock,), daemon=True).start()
+        threading.Thread(target=serve_socket, args=(sock,), daemon=True).start()
 
 
-def answer_plainly(sock: socket.socket) -> None:
+def serve_socket(sock: socket.socket) -> None:
     head, mine = bytearray(8), bytearray()
     while True:
         try:
@@ -325,7 +329,7 @@ def answer_plainly(sock: socket.socket) -> None:
         count = int.from_bytes(head, "big")
         if len(mine) != count:
             mine, theirs = bytearray(count), bytearray(count)
-        both_ways(sock, memoryview(mine), memoryview(theirs))
+        send_and_receive(sock, memoryview(mine), memoryview(theirs))
         sock.sendall(b"!")
 
 
@@ -338,18 +342,18 @@ def hosts_of(part: Part) -> Iterator[tuple[Host, list[Host]]]:
     if part.link is None:
         yield Host(), [Host()] * part.servers
         return
-    with network() as cable:
-        yield cable(WORKER_LINK), [cable(part.link) for _ in range(part.servers)]
+    with network() as add_host:
+        yield add_host(WORKER_LINK), [add_host(part.link) for _ in range(part.servers)]
 
 
 def measure(name: str, rounds: int, sizes_mb: Sequence[float] | None) -> list[Row]:
-    """All processes of a part, and what the worker found."""
+    """Start the processes of one part and return the worker's measurements."""
     part = PARTS[name]
     env = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), "HETURUN_KEY": secrets.token_hex(32)}
     with hosts_of(part) as (worker, places), ExitStack() as running:
 
         def listening(host: Host, *argv: str) -> str:
-            """Starts what says where it listens; there."""
+            """Start a process and return the address that it prints."""
             process = host.start([sys.executable, *argv, "--address", host.address], env=env, stdout=subprocess.PIPE)
             running.callback(process.wait)
             running.callback(process.kill)

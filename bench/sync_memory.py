@@ -1,10 +1,10 @@
-"""The `footprint` of synchronisers in pipeline/sync/registry.py, as whole jobs have it; needs glibc 2.33.
+"""Measure the memory `footprint` of the synchronisers in pipeline/sync/registry.py on real jobs; needs glibc 2.33.
 
-    python bench/sync_memory.py                                 all of them
+    python bench/sync_memory.py                                 all synchronisers
     python bench/sync_memory.py --sync local_sgd --with '--outer diloco'
 
-Replicas train a perceptron of 50 MB whose activations are next to nothing. Its last block looks at the memory of its
-process: what tensors hold now, and how much more it has had. bench/memory.py checks the outcome with other models.
+Replicas train a 50 MB MLP with negligible activations. Its last block records the process's current tensor memory and
+its peak. bench/memory.py validates the resulting estimates on other models.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from pipeline.train.profiling.sync_memory import sync_footprint
 
 WIDTH, DEPTH = 1024, 12
 WEIGHT_BYTES = 4 * DEPTH * WIDTH**2
-QUIET_S = 0.5  # in which nothing is taken or freed: what went on in the background is over
+QUIET_S = 0.5  # no allocation or release for this long means that background work has finished
 
 
 class MallocInfo(ctypes.Structure):
-    """Of mallinfo2(3); mapped: bytes of the pieces that are too large for the heap."""
+    """The struct of mallinfo2(3); `mapped` is the bytes of allocations too large for the heap."""
 
     _fields_ = (("before", ctypes.c_size_t * 4), ("mapped", ctypes.c_size_t), ("after", ctypes.c_size_t * 5))
 
@@ -51,7 +51,7 @@ def mapped_bytes() -> int:
 
 
 class Gauge(nn.Module):
-    """Leaves in a file what its last forward saw; `idle`: mapped bytes before there was a model."""
+    """Writes the memory use at its latest forward pass to a file; `idle` is the mapped bytes without a model."""
 
     def __init__(self, idle: int) -> None:
         super().__init__()
@@ -73,8 +73,8 @@ def perceptron(num_classes: int) -> list[Callable[[], nn.Module]]:
     return [*first, *[partial(nn.Linear, WIDTH, WIDTH)] * DEPTH, *last]
 
 
-def words_of(sync: str, replicas: int) -> list[str]:
-    """Of train_resnet.py."""
+def argv_of(sync: str, replicas: int) -> list[str]:
+    """Return the options for train_resnet.py."""
     entry = SYNCHRONISERS[sync]
     return [
         "--placement", f"1x{replicas}", "--pipeline", entry.schedule or "dp", "--sync", sync, *entry.recommended_flags,
@@ -84,30 +84,30 @@ def words_of(sync: str, replicas: int) -> list[str]:
     ]  # fmt: skip
 
 
-def measured(words: list[str]) -> Footprint:
-    """That of the hungriest replica at each moment."""
-    own, found = 1 + num_moments(parse_resnet(words)), []
+def measured(argv: list[str]) -> Footprint:
+    """Measure the footprint; each field is the maximum over the replicas."""
+    weights_and_moments, found = 1 + num_moments(parse_resnet(argv)), []
     with tempfile.TemporaryDirectory() as folder:
-        for rank, last in enumerate(peaks_of(["train_resnet.py", *words], Path(folder))):
+        for rank, last in enumerate(peaks_of(["train_resnet.py", *argv], Path(folder))):
             seen = json.loads(Path(folder, f"gauge-{rank}.json").read_text())
-            kept, peak, stop = (
-                (n - seen["no tensors"]) / WEIGHT_BYTES - own for n in (seen["now"], seen["peak"], last)
+            kept, peak, at_sync_point = (
+                (n - seen["no tensors"]) / WEIGHT_BYTES - weights_and_moments for n in (seen["now"], seen["peak"], last)
             )
-            found.append((kept, peak - 1, stop))  # less the gradients
+            found.append((kept, peak - 1, at_sync_point))  # less the gradients
     return Footprint(*map(max, zip(*found, strict=True)))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--sync", nargs="+", choices=SYNCHRONISERS, default=list(SYNCHRONISERS), metavar="NAME")
-    parser.add_argument("--with", dest="more", default="", metavar="OPTIONS", help="of the training")
+    parser.add_argument("--with", dest="more", default="", metavar="OPTIONS", help="further training options")
     parser.add_argument("--replicas", type=int, default=4)
     options = parser.parse_args()
-    print("| `--sync` | kept, exchange, stop | as counted |\n|---|---:|---:|")
+    print("| `--sync` | measured: persistent, exchange, sync point | estimated |\n|---|---:|---:|")
     for sync in options.sync:
-        words = [*words_of(sync, options.replicas), *shlex.split(options.more)]
-        settings = parse_resnet(words)
-        both = measured(words), sync_footprint(settings, options.replicas, moments=num_moments(settings))
+        argv = [*argv_of(sync, options.replicas), *shlex.split(options.more)]
+        settings = parse_resnet(argv)
+        both = measured(argv), sync_footprint(settings, options.replicas, moments=num_moments(settings))
         print(f"| `{sync}` | {' | '.join(', '.join(f'{n:.1f}' for n in each) for each in both)} |", flush=True)
 
 

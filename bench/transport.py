@@ -1,18 +1,18 @@
-"""How fast tensors travel: our transports against the libraries under them, and the all-reduce of a model's gradients.
+"""Speed of the stage-to-stage transports against the underlying libraries, and of the gradient all-reduce.
 
     python bench/transport.py                              everything, two processes
     python bench/transport.py --part messages --rounds 21  only messages, more rounds
     python bench/transport.py --part allreduce --network resnet152 --ranks 4
 
-Messages go to and fro between two processes; a figure is half the time of a round trip. `raw` is mpi4py's Isend and
-Irecv, or torch.distributed's isend and irecv, on buffers allocated once: one, which stays in the cache, or two in turn,
-the least that returns a message while the next one comes. Ours checks the micro-batch, follows changes of shape and
-returns a fresh tensor. All ways take turns round after round, so that a busy machine is unkind to all
-alike; times are medians over the rounds, ratios the median of (raw / ours) within a round.
+Messages ping-pong between two processes; times are half a round trip. `raw` is mpi4py's Isend and Irecv, or
+torch.distributed's isend and irecv, with preallocated buffers: either one, which stays in the cache, or two alternating
+ones, the minimum for returning a message while the next arrives. Our transports also check the micro-batch number,
+follow shape changes and return a fresh tensor. Variants are interleaved round by round, so that other load affects them
+equally. Times are medians over the rounds; ratios are the median of (raw / ours) within a round.
 
-The all-reduce part follows MXNet's tools/bandwidth/measure.py: arrays with the shapes of a network's parameters, a
-line per iteration, B = size * 2 (n - 1) / n / t per rank, and e the sum of |difference| over the sum of |value| to a
-sum computed without communication. Iteration 0 warms up.
+The all-reduce part follows MXNet's tools/bandwidth/measure.py. It reduces arrays shaped like a network's parameters and
+prints a line per iteration, with the bandwidth size * 2 (n - 1) / n / t per rank and the relative L1 error against a
+sum computed locally. Iteration 0 is a warm-up.
 """
 
 from __future__ import annotations
@@ -45,12 +45,12 @@ from pipeline.transport.protocol import Transport, WorkerId
 from pipeline.transport.torch_dist import TorchTransport
 
 SIZES = (4, 4 << 10, 64 << 10, 1 << 20, 10_000_000, 100_000_000)  # bytes
-ROUND_S = 0.004  # about how long one way runs in one round: short, so that other work spoils few rounds
+ROUND_S = 0.004  # approximate time per variant and round: short, so that other load spoils few rounds
 Times = dict[str, list[float]]
 
 
 class Barrier:
-    """All processes meet; the one that waits sleeps, so that it does not slow the others down."""
+    """A barrier that sleeps while waiting, so that it does not slow the other processes down."""
 
     def __init__(self) -> None:
         from mpi4py import MPI
@@ -71,18 +71,19 @@ class Barrier:
 
 
 @dataclass(frozen=True)
-class Way:
-    """A way to send a tensor and to receive the other's, both from the start of a round to its end.
+class Variant:
+    """One implementation of sending and receiving a tensor.
 
-    start is called before a round with the size, and gives (send, receive) of micro-batch number; settle after it.
+    `start(tensor)` is called before a round and returns (send, receive), which take a micro-batch number. `settle()` is
+    called after the round.
     """
 
     start: Callable[[Tensor], tuple[Callable[[int], object], Callable[[int], object]]]
     settle: Callable[[], object]
 
 
-def transport_way(transport: Transport, other: int) -> Way:
-    """One of ours, as the executor calls it."""
+def transport_variant(transport: Transport, other: int) -> Variant:
+    """Wrap one of our transports, called as the executor calls it."""
     numbers = {"sent": 0, "received": 0}
 
     def start(tensor: Tensor) -> tuple[Callable[[int], object], Callable[[int], object]]:
@@ -97,11 +98,11 @@ def transport_way(transport: Transport, other: int) -> Way:
 
         return send, receive
 
-    return Way(start, transport.flush)
+    return Variant(start, transport.flush)
 
 
-def raw_mpi_way(other: int, targets: int) -> Way:
-    """mpi4py: Isend of memory that stays where it is, Irecv into `targets` pieces of memory in turn."""
+def raw_mpi_variant(other: int, targets: int) -> Variant:
+    """Use mpi4py: Isend from a fixed buffer, Irecv into `targets` alternating buffers."""
     from mpi4py import MPI
 
     communicator = MPI.COMM_WORLD.Dup()
@@ -122,11 +123,11 @@ def raw_mpi_way(other: int, targets: int) -> Way:
 
         return send, receive
 
-    return Way(start, lambda: [request.Wait() for request in pending] and pending.clear())
+    return Variant(start, lambda: [request.Wait() for request in pending] and pending.clear())
 
 
-def raw_gloo_way(other: int, targets: int) -> Way:
-    """torch.distributed: isend of a tensor that stays where it is, irecv into `targets` tensors in turn."""
+def raw_gloo_variant(other: int, targets: int) -> Variant:
+    """Use torch.distributed: isend from a fixed tensor, irecv into `targets` alternating tensors."""
     pending: list[Any] = []
 
     def start(tensor: Tensor) -> tuple[Callable[[int], object], Callable[[int], object]]:
@@ -145,12 +146,12 @@ def raw_gloo_way(other: int, targets: int) -> Way:
 
         return send, receive
 
-    return Way(start, lambda: [work.wait() for work in pending] and pending.clear())
+    return Variant(start, lambda: [work.wait() for work in pending] and pending.clear())
 
 
-def to_and_fro(way: Way, tensor: Tensor, count: int, rank: int, barrier: Barrier) -> float:
+def ping_pong(variant: Variant, tensor: Tensor, count: int, rank: int, barrier: Barrier) -> float:
     """Seconds per message of `count` round trips."""
-    send, receive = way.start(tensor)
+    send, receive = variant.start(tensor)
     barrier()
     begin = time.perf_counter()
     for number in range(count):
@@ -161,40 +162,40 @@ def to_and_fro(way: Way, tensor: Tensor, count: int, rank: int, barrier: Barrier
             receive(number)
             send(number)
     seconds = (time.perf_counter() - begin) / (2 * count)
-    way.settle()
+    variant.settle()
     return seconds
 
 
-def race(ways: dict[str, Way], size: int, rounds: int, rank: int, barrier: Barrier) -> Times:
-    """Seconds per message of every way in every round."""
+def measure_messages(variants: dict[str, Variant], size: int, rounds: int, rank: int, barrier: Barrier) -> Times:
+    """Return seconds per message for each variant and round."""
     tensor = torch.randn(size // 4)
     counts = {}
-    for name, way in ways.items():
-        seconds = min(to_and_fro(way, tensor, 2, rank, barrier) for _ in range(5))
+    for name, variant in variants.items():
+        seconds = min(ping_pong(variant, tensor, 2, rank, barrier) for _ in range(5))
         counts[name] = barrier.largest(min(200, max(2, int(ROUND_S / 2 / seconds))))
-    times: Times = {name: [] for name in ways}
+    times: Times = {name: [] for name in variants}
     for _ in range(rounds if size > 1 << 20 else 5 * rounds):
-        for name, way in ways.items():
-            times[name].append(to_and_fro(way, tensor, counts[name], rank, barrier))
+        for name, variant in variants.items():
+            times[name].append(ping_pong(variant, tensor, counts[name], rank, barrier))
     return times
 
 
 def show_messages(results: dict[int, Times]) -> None:
-    """Two tables: the median of the rounds, and the best one, which other work on the machine has disturbed least."""
+    """Print two tables: the median round, and the best one, which other load has disturbed least."""
     print("\nMessages between two processes: half a round trip, median of the rounds; ratio = raw / ours")
     _show_table(results, statistics.median)
-    print("\nThe same, best round of each way")
+    print("\nThe same, best round of each variant")
     _show_table(results, min)
 
 
 def _show_table(results: dict[int, Times], choose: Callable[[list[float]], float]) -> None:
-    """Microseconds, MB/s, and the ratios to raw of every way and size."""
-    print(f"{'':17} {'raw, one buffer':^28} {'raw, two in turn':^28} {'ours':^19}")
+    """Print microseconds, MB/s and the raw / ours ratio for each variant and size."""
+    print(f"{'':17} {'raw, one buffer':^28} {'raw, two buffers':^28} {'ours':^19}")
     print(f"{'bytes':>10}  {'over':5} {' '.join([_columns('us', 'MB/s', 'ratio')] * 3)}"[:-8])
     for size, times in results.items():
         for over in ("mpi", "gloo"):
             ours = times[f"ours {over}"]
-            cells = [_cells(size, times[f"{way} {over}"], ours, choose) for way in ("raw", "turn", "ours")]
+            cells = [_cells(size, times[f"{variant} {over}"], ours, choose) for variant in ("raw", "turn", "ours")]
             print(f"{size:10}  {over:5} {' '.join(cells)}"[:-8])
 
 
@@ -215,13 +216,13 @@ def _cells(size: int, seconds: list[float], ours: list[float], choose: Callable[
 
 
 def gradients_of(weights: Weights, iteration: int, rank: int) -> list[Tensor]:
-    """What `rank` contributes in an iteration; every rank can compute everybody's."""
+    """Return the gradients of `rank` in an iteration; any rank can reproduce them."""
     generator = torch.Generator().manual_seed(1000 * iteration + rank)
     return [torch.randn(slot.shape, generator=generator) for slot in weights.slots]
 
 
 def relative_error(results: Sequence[Tensor], weights: Weights, iteration: int, ranks: int) -> float:
-    """Sum of |difference| over sum of |value| between `results` and a sum computed right here."""
+    """Return the relative L1 error of `results` against a sum computed locally."""
     contributions = [gradients_of(weights, iteration, rank) for rank in range(ranks)]
     exact = [sum(column[1:], column[0].double()) for column in zip(*contributions, strict=True)]
     wrong = sum(float((a - b).abs().sum()) for a, b in zip(results, exact, strict=True))
@@ -229,7 +230,7 @@ def relative_error(results: Sequence[Tensor], weights: Weights, iteration: int, 
 
 
 def reduce_ours(reducer: GradientReducer, weights: Weights, gradients: list[Tensor]) -> list[Tensor]:
-    """The bucketed mean that training uses; copies into the buckets are in the time."""
+    """Run the bucketed mean that training uses, including the copies into the buckets."""
     weights.gradients = list(gradients)
     reducer.open()
     reducer.finish()
@@ -237,7 +238,7 @@ def reduce_ours(reducer: GradientReducer, weights: Weights, gradients: list[Tens
 
 
 def reduce_each(gradients: list[Tensor]) -> None:
-    """torch.distributed on one array after the other, all under way at once."""
+    """All-reduce each array separately with torch.distributed, all asynchronously."""
     for work in [dist.all_reduce(gradient, async_op=True) for gradient in gradients]:
         assert work is not None
         work.wait()
@@ -250,9 +251,9 @@ def measure_allreduce(network: str, iterations: int, rank: int, ranks: int, barr
     weights = Weights([(block.prefix, module) for block, module in zip(model.blocks, blocks, strict=True)])
     reducer = GradientReducer(weights, dist.group.WORLD)
     size = 4 * sum(slot.size for slot in weights.slots)
-    say = print if rank == 0 else lambda *words, **options: None
-    say(f"\nAll-reduce over {ranks} processes, Gloo: ours in buckets, torch array by array, torch in one piece")
-    say(f"num of arrays = {len(weights.slots)}, total size = {size / 1e6:.6g} MB", flush=True)
+    log = print if rank == 0 else lambda *args, **options: None
+    log(f"\nAll-reduce over {ranks} processes, Gloo: ours in buckets, torch array by array, torch in one piece")
+    log(f"num of arrays = {len(weights.slots)}, total size = {size / 1e6:.6g} MB", flush=True)
     flat = torch.empty(size // 4)
     times: Times = {"ours": [], "torch, array by array": [], "torch, in one piece": []}
     errors = []
@@ -261,7 +262,7 @@ def measure_allreduce(network: str, iterations: int, rank: int, ranks: int, barr
         seconds, results = _timed(barrier, lambda mine=mine: reduce_ours(reducer, weights, mine))
         error = relative_error([result * ranks for result in results], weights, iteration, ranks)
         rate = size * 2 * (ranks - 1) / ranks / seconds / 1e9
-        say(f"iter {iteration}, {seconds:.6f} sec, {rate:.6f} GB/sec per rank, error {error:.3g}", flush=True)
+        log(f"iter {iteration}, {seconds:.6f} sec, {rate:.6f} GB/sec per rank, error {error:.3g}", flush=True)
         torch.cat([gradient.reshape(-1) for gradient in mine], out=flat)
         each, _ = _timed(barrier, lambda mine=mine: reduce_each(mine))
         whole, _ = _timed(barrier, lambda: dist.all_reduce(flat))
@@ -281,7 +282,7 @@ def _timed(barrier: Barrier, call: Callable[[], Any]) -> tuple[float, Any]:
 
 
 def show_allreduce(results: dict[str, Any]) -> None:
-    """Medians over the iterations and ratios to the ways of torch."""
+    """Print medians over the iterations, and torch's times relative to ours."""
     ranks, times = results["ranks"], results["times"]
     print(f"{'':24} {'ms':>8} {'GB/s per rank':>14} {'its time / ours':>16}")
     for name, seconds in times.items():
@@ -309,16 +310,16 @@ def worker(arguments: argparse.Namespace) -> None:
             "mpi": MpiTransport(MPI.COMM_WORLD, who=WorkerId(rank)),
             "gloo": TorchTransport(dist.group.WORLD, who=WorkerId(rank)),
         }
-        ways = {
-            "raw mpi": raw_mpi_way(other, 1),
-            "turn mpi": raw_mpi_way(other, 2),
-            "ours mpi": transport_way(ours["mpi"], other),
-            "raw gloo": raw_gloo_way(other, 1),
-            "turn gloo": raw_gloo_way(other, 2),
-            "ours gloo": transport_way(ours["gloo"], other),
+        variants = {
+            "raw mpi": raw_mpi_variant(other, 1),
+            "turn mpi": raw_mpi_variant(other, 2),
+            "ours mpi": transport_variant(ours["mpi"], other),
+            "raw gloo": raw_gloo_variant(other, 1),
+            "turn gloo": raw_gloo_variant(other, 2),
+            "ours gloo": transport_variant(ours["gloo"], other),
         }
         for size in arguments.sizes:
-            results[str(size)] = race(ways, size, arguments.rounds, rank, barrier)
+            results[str(size)] = measure_messages(variants, size, arguments.rounds, rank, barrier)
     else:
         results = measure_allreduce(arguments.network, arguments.iterations, rank, ranks, barrier)
     barrier()
@@ -347,11 +348,11 @@ def launch(part: str, ranks: int, arguments: argparse.Namespace) -> dict[str, An
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--part", choices=("messages", "allreduce"), help="default: both")
-    parser.add_argument("--rounds", type=int, default=11, help="of messages; 5 times as many up to 1 MB (default: 11)")
+    parser.add_argument("--rounds", type=int, default=11, help="rounds per size; 5x up to 1 MB (default: 11)")
     parser.add_argument("--sizes", type=int, nargs="+", default=list(SIZES), metavar="BYTES", help="multiples of 4")
-    parser.add_argument("--network", default="resnet50", help="whose parameters are reduced (default: resnet50)")
-    parser.add_argument("--iterations", type=int, default=5, help="of the all-reduce (default: 5)")
-    parser.add_argument("--ranks", type=int, default=2, help="of the all-reduce (default: 2)")
+    parser.add_argument("--network", default="resnet50", help="model that gives the array shapes (default: resnet50)")
+    parser.add_argument("--iterations", type=int, default=5, help="all-reduce iterations (default: 5)")
+    parser.add_argument("--ranks", type=int, default=2, help="all-reduce processes (default: 2)")
     parser.add_argument("--worker", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--store", help=argparse.SUPPRESS)
     parser.add_argument("--output", help=argparse.SUPPRESS)
