@@ -1,4 +1,4 @@
-"""ChocoSGD's command line on our engine: what every flag comes to, what is printed, and a job."""
+"""ChocoSGD's command line on heturun: flag translation, log format and real jobs."""
 
 from __future__ import annotations
 
@@ -43,20 +43,20 @@ README = """
     --hostfile hostfile --graph_topology ring --track_time True --display_tracked_time True
     --python_path python3 --mpi_path ~/.openmpi/
 """
-READS = "--arch rnn_lm --data wikitext2"
+LANGUAGE_MODEL = "--arch rnn_lm --data wikitext2"
 CHOCO = "--optimizer parallel_choco --graph_topology ring --n_mpi_process 4 --comm_op"
-WARMING = "--optimizer dgc --comm_op top-k --keep_ratio 0.01 --compress_warmup_epochs 2 --compress_warmup_values"
+DGC_WARMUP = "--optimizer dgc --comm_op top-k --keep_ratio 0.01 --compress_warmup_epochs 2 --compress_warmup_values"
 STRICT = "--lr_schedule_scheme strict --lr_fields 0.1,0.2 --lr_scale_indicators 0"
 CONVEX = "--lr_schedule_scheme custom_convex_decay --lr_gamma 1 --lr_mu 1 --lr_alpha 1"
-WHERE = {
+LAUNCH_FLAGS = {
     "data_dir",
     "work_dir",
     "hostfile",
     "world",
     "on_cuda",
     "checkpoint_index",
-}  # read by run.py, before there is a job
-EXAMPLES = {  # flag -> a value unlike the usual one, and what has to stand before it for it to matter
+}  # read by run.py before translation
+EXAMPLES = {  # flag -> a non-default value, and the flags that it needs to have an effect
     "arch": ("resnet56", ""),
     "norm": ("group", ""),
     "drop_rate": ("0.1", ""),
@@ -68,8 +68,8 @@ EXAMPLES = {  # flag -> a value unlike the usual one, and what has to stand befo
     "rnn_n_layers": ("3", ""),
     "rnn_bptt_len": ("30", ""),
     "rnn_clip": ("0.4", ""),
-    "rnn_use_pretrained_emb": ("no", READS),
-    "rnn_tie_weights": ("no", READS),
+    "rnn_use_pretrained_emb": ("no", LANGUAGE_MODEL),
+    "rnn_tie_weights": ("no", LANGUAGE_MODEL),
     "rnn_weight_norm": ("yes", ""),
     "data": ("cifar100", ""),
     "use_lmdb_data": ("yes", ""),
@@ -168,24 +168,24 @@ def job(line: str, *, samples: int = 50_000, cores: int = 64, gpus: int = 0) -> 
 
 
 def settings(line: str) -> Settings:
-    """What train_resnet.py makes of the options."""
+    """Translate a ChocoSGD command line and parse the result as train_resnet.py does."""
     return parse_resnet(job(line).options)
 
 
-@pytest.mark.parametrize("flag", [flag for flag in FLAGS if flag not in WHERE])
+@pytest.mark.parametrize("flag", [flag for flag in FLAGS if flag not in LAUNCH_FLAGS])
 def test_no_flag_is_silently_ignored(flag: str) -> None:
-    """It makes another job, or something is said of it, or it is refused by its name."""
+    """Each flag changes the job, adds a remark, or is rejected by name."""
     value, rest = EXAMPLES[flag]
     before = job(rest)
-    for canonical_sync_name in (flag, flag.replace("_", "-")):
+    for spelling in (flag, flag.replace("_", "-")):
         try:
-            assert job(f"{rest} --{canonical_sync_name} {value}") != before
+            assert job(f"{rest} --{spelling} {value}") != before
         except UserError as error:
             assert str(error).startswith(f"--{flag} {parse([f'--{flag}', value])[flag]}: "), error
             assert ";" in str(error), "it tells what to do"
 
 
-def test_the_readme_command_is_choco_on_a_ring_with_signs() -> None:
+def test_readme_command_translates_to_sign_choco_on_a_ring() -> None:
     made = settings(README)
     assert (made.model, made.dataset, made.epochs, made.batch_size) == ("choco-resnet20", "cifar10", 300, 128)
     assert (made.sync, made.topology, made.compressor, made.consensus_stepsize) == (
@@ -221,15 +221,17 @@ def test_the_readme_command_is_choco_on_a_ring_with_signs() -> None:
         *((f"--optimizer {name} --local_step 4", name, None) for name in LOCAL if name.startswith("local_")),
     ],
 )
-def test_optimizers_and_compressors_have_their_counterparts(line: str, sync: str, compressor: str | None) -> None:
+def test_optimizers_and_comm_ops_map_to_synchronisers_and_compressors(
+    line: str, sync: str, compressor: str | None
+) -> None:
     made = settings(f"--n_mpi_process 9 {line}")
     assert (made.sync, made.compressor) == (sync, compressor)
     if "unbiased" not in (compressor or ""):
         make_synchroniser(made).says(1, 9)  # raises where they do not go together
 
 
-def test_what_suits_an_optimizer_is_its_default() -> None:
-    """ChocoSGD's 0.9 and 0.9 are for CHOCO; with them BEER diverges."""
+def test_default_momentum_and_stepsize_depend_on_the_optimizer() -> None:
+    """ChocoSGD's default momentum and consensus step size (0.9) suit CHOCO; BEER diverges with them."""
     line = "--graph_topology ring --n_mpi_process 4 --comm_op sign --optimizer"
     found = {name: settings(f"{line} {name}") for name in ("parallel_choco", "beer", "motef")}
     shown = {name: (made.momentum, made.consensus_stepsize) for name, made in found.items()}
@@ -241,15 +243,15 @@ def test_what_suits_an_optimizer_is_its_default() -> None:
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "sgd --graph_topology ring", "local_sgd", "local_ef_sign_sgd"])
-def test_local_steps_begin_at_the_epoch_that_is_asked_for(optimizer: str) -> None:
-    """50,000 samples for 4 workers with batches of 125 are 100 steps an epoch; until then all exchange after each."""
+def test_local_steps_start_at_the_requested_epoch(optimizer: str) -> None:
+    """50,000 samples, 4 workers and batches of 125 give 100 steps per epoch; before epoch 150 every step syncs."""
     line = f"--n_mpi_process 4 --batch_size 125 --local_step 16 --turn_on_local_step_from 150 --optimizer {optimizer}"
     sync = make_synchroniser(settings(line))
     exchanging = [step for step in range(14_990, 15_050) if sync.scope(step) is not None]
     assert exchanging == [*range(14_990, 15_001), 15_008, 15_024, 15_040]
 
 
-def test_momentum_is_masked_only_where_that_is_asked_for() -> None:
+def test_dgc_masks_momentum_only_on_request() -> None:
     line = "--optimizer dgc --comm_op top-k --keep_ratio 0.01 --n_mpi_process 4"
     assert settings(line).unmasked_momentum and not settings(f"{line} --mask_momentum True").unmasked_momentum
 
@@ -275,8 +277,8 @@ def test_deep_gradient_compression_clips_and_warms_up() -> None:
         (f"{STRICT} --lr_change_epochs 2 --lr_fields 0,1/1,0 --lr_scale_indicators 0,1", [0, 0.5, 1, 0.25]),
     ],
 )
-def test_rates_follow_the_schemes_of_chocosgd(line: str, expected: list[float]) -> None:
-    """At the beginning of each of four epochs."""
+def test_learning_rate_schedules_match_chocosgd(line: str, expected: list[float]) -> None:
+    """Checks the learning rate at the start of each of four epochs."""
     rate = make_learning_rate(settings(f"{line} --num_epochs 4"), updates_per_epoch=10)
     assert [rate(10 * epoch) for epoch in range(4)] == pytest.approx(expected)
 
@@ -291,20 +293,21 @@ def test_rates_follow_the_schemes_of_chocosgd(line: str, expected: list[float]) 
         ("--arch vgg16_bn --drop_rate 0.5 --data fashion-mnist", "choco-vgg16_bn", 0.5),
     ],
 )
-def test_architectures_have_their_counterparts(line: str, model: str, dropout: float) -> None:
+def test_architectures_map_to_models(line: str, model: str, dropout: float) -> None:
     made = settings(line)
     assert (made.model, made.dropout) == (model, dropout)
-    assert not any("no effect with --arch" in said for said in job(line).remarks)
+    assert not any("no effect with --arch" in text_line for text_line in job(line).remarks)
     assert any(
-        "--wideresnet_widen_factor: no effect with" in said for said in job("--wideresnet_widen_factor 2").remarks
+        "--wideresnet_widen_factor: no effect with" in text_line
+        for text_line in job("--wideresnet_widen_factor 2").remarks
     )
 
 
-def test_the_language_model_is_an_lstm_that_reads_on() -> None:
+def test_rnn_lm_translates_to_an_lstm_job() -> None:
     """The command that ChocoSGD ships."""
     made = parse_bert(
         job(
-            f"{READS} --rnn_n_hidden 650 --rnn_n_layers 3 --rnn_bptt_len 30 --rnn_clip 0.4 --drop_rate 0.40 "
+            f"{LANGUAGE_MODEL} --rnn_n_hidden 650 --rnn_n_layers 3 --rnn_bptt_len 30 --rnn_clip 0.4 --drop_rate 0.40 "
             "--rnn_use_pretrained_emb False --rnn_tie_weights True --batch_size 32 --base_batch_size 24 "
             "--num_epochs 300 --n_mpi_process 32 --graph_topology social --lr 2.5 --lr_scaleup True --lr_warmup True "
             "--lr_schedule_scheme custom_multistep --lr_change_epochs 150,225 --weight_decay 0 --use_nesterov False "
@@ -316,7 +319,7 @@ def test_the_language_model_is_an_lstm_that_reads_on() -> None:
     assert (made.sync, made.learning_rate) == ("parallel_choco_v", pytest.approx(2.5 * 32 / 24 * (1 + 2 * 89 / 32)))
 
 
-def test_the_warm_up_rises_from_lr_to_what_it_is_scaled_to() -> None:
+def test_warmup_rises_from_lr_to_the_scaled_lr() -> None:
     """lr0 + (lr - lr0) e / W, where e is counted before the step; 10 steps an epoch, W 5."""
     line = "--lr 0.1 --base_batch_size 64 --batch_size 128 --lr_warmup yes"
     rate = make_learning_rate(settings(line), updates_per_epoch=10)
@@ -325,14 +328,14 @@ def test_the_warm_up_rises_from_lr_to_what_it_is_scaled_to() -> None:
     assert [lower(step) for step in (0, 49)] == pytest.approx([0.053, 0.2])
 
 
-def test_data_may_differ_between_workers() -> None:
+def test_partition_data_maps_to_data_partitions() -> None:
     assert settings("--partition_data dirichlet:0.1").partition_data == "dirichlet:0.1"
     assert settings("--partition_data random").partition_data == "fixed", "each keeps its part, as there"
     again = settings("--partition_data random --reshuffle_per_epoch yes")
     assert again.partition_data == settings("").partition_data == "random"
 
 
-def test_the_processes_of_a_worker_share_its_batch_and_are_one_to_others() -> None:
+def test_sub_processes_form_a_team_that_splits_the_batch() -> None:
     line = "--optimizer sgd --graph_topology ring --n_mpi_process 4 --batch_size 64 --lr_scaleup yes"
     single, several = settings(line), settings(f"{line} --n_sub_process 2")
     assert (several.team, several.batch_size) == (2, 32) and several.learning_rate == single.learning_rate
@@ -342,7 +345,7 @@ def test_the_processes_of_a_worker_share_its_batch_and_are_one_to_others() -> No
         job(f"{line} --n_sub_process 3")
 
 
-def test_both_families_have_a_rate_that_falls_on_a_plateau() -> None:
+def test_both_flag_families_support_a_plateau_schedule() -> None:
     line = "--lr_schedule_scheme reduce_on_plateau --lr_decay 4 --lr_patience 2"
     made = settings(line)
     assert (made.lr_schedule, made.lr_factor, made.lr_patience) == ("plateau", 0.25, 2) and not job(line).remarks
@@ -353,26 +356,26 @@ def test_both_families_have_a_rate_that_falls_on_a_plateau() -> None:
     ("how", "sync", "moments"),
     [("", "allreduce", "keep"), ("--graph_topology ring", "d_psgd", "reset"), ("--local_step 4", "local_sgd", "reset")],
 )
-def test_adam_stays_together_as_sgd_does(how: str, sync: str, moments: str) -> None:
+def test_adam_uses_the_same_synchronisers_as_sgd(how: str, sync: str, moments: str) -> None:
     line = f"--optimizer adam --adam_beta_1 0.8 --adam_beta_2 0.9 --adam_eps 1e-5 --n_mpi_process 4 {how}"
     line += " --local_adam_memory_treatment reset --lr_warmup yes --use_nesterov yes"
-    for made in (settings(line), parse_bert(job(f"{line} {READS}").options)):
+    for made in (settings(line), parse_bert(job(f"{line} {LANGUAGE_MODEL}").options)):
         assert (made.optimizer, made.adam_betas, made.adam_eps) == ("adam", (0.8, 0.9), 1e-5)
         assert (made.sync, made.sync_momentum) == (sync, moments)
     assert "--use_nesterov: no effect with --optimizer adam, which has --adam_beta_1" in job(line).remarks
 
 
-def test_the_warm_up_of_dgc_drops_what_it_is_told_to() -> None:
-    """Of 1,000 numbers, in epochs of 100 updates."""
-    sync = make_synchroniser(settings(f"--n_mpi_process 4 --batch_size 125 {WARMING} 0.5,0.875"))
+def test_dgc_warmup_follows_the_given_sparsities() -> None:
+    """A gradient of 1,000 elements, with 100 updates per epoch."""
+    sync = make_synchroniser(settings(f"--n_mpi_process 4 --batch_size 125 {DGC_WARMUP} 0.5,0.875"))
     for step, sent in ((100, 500), (101, 125), (201, 10)):
-        talk = sync.combine(torch.arange(1000.0), step, Group(0, (0, 1)))
-        next(talk)
-        request = talk.send(ReplicaContext(0, 0, (0, 1)))
+        generator = sync.combine(torch.arange(1000.0), step, Group(0, (0, 1)))
+        next(generator)
+        request = generator.send(ReplicaContext(0, 0, (0, 1)))
         assert isinstance(request, Exchange) and request.payloads[1][0].numel() == sent
 
 
-def test_the_two_families_of_flags_decay_alike() -> None:
+def test_both_flag_families_give_the_same_multistep_schedule() -> None:
     divided = settings("--lr_schedule_scheme custom_multistep --lr_change_epochs 2,3 --lr_decay 10")
     assert divided == settings("--lr_scheduler MultiStepLR --lr_milestones 2,3 --lr_decay 0.1")
     with pytest.raises(UserError, match="the learning rate would rise"):
@@ -400,7 +403,7 @@ def test_the_two_families_of_flags_decay_alike() -> None:
             "--data svhn: not supported; give one of cifar10, cifar100, fashion-mnist, imagenet, wiki",
         ),
         ("--arch rnn_lm", "--arch rnn_lm: not supported for --data cifar10; give resnet20, any of 6n + 2"),
-        (f"{READS} --n_sub_process 2", "--n_sub_process 2: not supported for language models; give 1"),
+        (f"{LANGUAGE_MODEL} --n_sub_process 2", "--n_sub_process 2: not supported for language models; give 1"),
         ("--partition_data other", "--partition_data other: expected random, sorted or dirichlet:ALPHA; give random"),
         ("--optimizer lion", "--optimizer lion: expected sgd, ef_sign_sgd, allreduce, "),
         ("--optimizer d2 --local_step 2", "--local_step 2: --optimizer d2 exchanges after every step; give 1"),
@@ -413,7 +416,7 @@ def test_the_two_families_of_flags_decay_alike() -> None:
         ("--lr_scheduler ReduceLROnPlateau --lr_decay 10", "--lr_decay 10: the learning rate would not decay"),
         ("--lr_scheduler ReduceLROnPlateau --eval_freq 0", "--eval_freq 0: a plateau is counted in validations"),
         ("--optimizer adam --local_adam_memory_treatment x", "expected keep, average, reset"),
-        (f"{WARMING} 0.5,1", "--compress_warmup_values 0.5,1: expected the fractions to drop"),
+        (f"{DGC_WARMUP} 0.5,1", "--compress_warmup_values 0.5,1: expected the fractions to drop"),
         (
             "--optimizer dgc --graph_topology ring",
             "--optimizer dgc: needs all-to-all communication; give --graph_topology complete",
@@ -425,33 +428,33 @@ def test_the_two_families_of_flags_decay_alike() -> None:
         ("--graph_topology margulis_expander", "--graph_topology margulis-expander"),
     ],
 )
-def test_what_cannot_be_is_refused_in_one_line(line: str, expected: str) -> None:
+def test_invalid_options_are_rejected_in_one_line(line: str, expected: str) -> None:
     with pytest.raises(UserError) as caught:
         job(f"--n_mpi_process 32 --lr_scaleup yes {line}")
     assert expected in str(caught.value) and "\n" not in str(caught.value)
 
 
-def test_workers_of_an_uneven_graph_have_the_rate_of_their_mean() -> None:
-    """Davis' 32 women and events have 89 ties."""
+def test_irregular_graph_scales_lr_by_the_mean_neighbourhood_size() -> None:
+    """Davis' Southern Women graph has 32 nodes and 89 edges."""
     line = "--optimizer sgd --graph_topology social --n_mpi_process 32 --lr 1 --lr_scaleup yes"
     assert settings(line).learning_rate == pytest.approx(1 + 2 * 89 / 32)
-    assert any("neighbourhoods of 3 to 15" in said for said in job(line).remarks)
+    assert any("neighbourhoods of 3 to 15" in text_line for text_line in job(line).remarks)
 
 
-def test_workers_that_outnumber_cores_are_threads_and_read_for_themselves() -> None:
+def test_more_workers_than_cores_use_threads_and_no_loader_processes() -> None:
     crowded, roomy = job("--n_mpi_process 16", cores=2), job("--n_mpi_process 16", cores=64)
     assert crowded.launching == ("--launcher", "threads") and roomy.launching == ("--launcher", "auto")
     assert parse_resnet(crowded.options).workers == 0 and parse_resnet(roomy.options).workers == 4
     assert any(line.startswith("--num_workers 4: 0 ") for line in crowded.remarks)
 
 
-def test_a_batch_is_no_larger_than_a_workers_part() -> None:
+def test_batch_size_is_capped_at_the_shard_size() -> None:
     made = job(README, samples=80)
     assert parse_resnet(made.options).batch_size == 5
     assert parse_resnet(made.options).learning_rate == settings(README).learning_rate
 
 
-def test_workers_fill_hosts_and_have_the_gpus_of_world(tmp_path: Path) -> None:
+def test_hostfile_and_world_give_the_placement(tmp_path: Path) -> None:
     hosts = hostfile.hosts_of(hostfile.read_hostfile("alpha slots=2 # fast\n\nbeta slots=2"), 3)
     (tmp_path / "a.py").write_text(hostfile.layout(hosts, hostfile.read_world("0,0,1,1", 3), gpus=2))
     (tmp_path / "b.py").write_text(hostfile.layout(hosts, None, gpus=2))
@@ -471,14 +474,14 @@ def test_workers_fill_hosts_and_have_the_gpus_of_world(tmp_path: Path) -> None:
         hostfile.read_world("0,1", 3)
 
 
-def test_a_worker_sends_a_bit_for_every_weight_and_a_number_for_every_parameter() -> None:
-    """0.0327 MiB, as ChocoSGD's log says of ResNet-20."""
+def test_sign_message_has_a_bit_per_weight_and_a_scale_per_tensor() -> None:
+    """ChocoSGD's log reports 0.0327 MiB for ResNet-20."""
     sizes = parameter_sizes("choco-resnet20", num_classes=10)
     assert (len(sizes), sum(sizes)) == (65, 272_474)
     assert message_bytes(sizes, "sign") == 34_320 and message_bytes(sizes, None) == 4 * 272_474
 
 
-def test_the_timer_says_how_often_and_how_long() -> None:
+def test_timer_summary_shows_counts_and_mean_times() -> None:
     def span(letter: str, start: float, end: float, pipeline: int = 0) -> dict[str, object]:
         return {"ph": "X", "cat": letter, "pid": pipeline, "ts": start * 1e6, "dur": (end - start) * 1e6}
 
@@ -495,7 +498,7 @@ def test_the_timer_says_how_often_and_how_long() -> None:
     ]
 
 
-def test_means_are_those_of_the_epoch_so_far() -> None:
+def test_log_shows_running_means_of_the_epoch() -> None:
     log = log_format.ChocoLog(message_bytes=2**20, batch_size=4, iterations=1)
     assert log.lines({"event": "start", "epochs": 1, "iterations": 4}, time="now")[-1] == "=>>>> enter the training.\n"
     window = {"event": "window", "epoch": 0, "samples": 8.0}
@@ -508,14 +511,14 @@ def test_means_are_those_of_the_epoch_so_far() -> None:
     )
 
 
-def test_the_distance_between_workers_is_told() -> None:
+def test_consensus_distance_is_logged() -> None:
     log = log_format.ChocoLog(message_bytes=0, batch_size=4, iterations=4)
     (line,) = log.lines({"event": "consensus", "update": 3, "distance": 0.5}, time="now")
     assert line.startswith("stat: {'time': 'now', 'rank': 0, 'local_index': 3, 'distance': 0.5}")
     assert log.records[0]["measurement"] == "stat"
 
 
-def test_a_resumed_run_counts_on() -> None:
+def test_resumed_log_continues_the_epoch_and_step_counts() -> None:
     log = log_format.ChocoLog(message_bytes=0, batch_size=4, iterations=4)
     assert log.lines({"event": "settings", "epochs": 2, "batches": 4}, time="now") == []
     window = {"event": "window", "epoch": 1, "batch": 2, "update": 6, "samples": 8.0}
@@ -524,7 +527,7 @@ def test_a_resumed_run_counts_on() -> None:
 
 
 def run_py(folder: Path, *flags: str) -> str:
-    """What it prints, in a folder with data/ of 60 pictures to train on."""
+    """Run run.py in `folder`, on 60 training images, and return its output."""
     with_cifar10(folder / "data")
     done = subprocess.run(
         [sys.executable, str(ROOT / "examples/chocosgd/run.py"), *flags],
@@ -539,18 +542,18 @@ def run_py(folder: Path, *flags: str) -> str:
 
 
 @pytest.mark.integration
-def test_a_job_trains_says_and_leaves_what_chocosgds_does(tmp_path: Path) -> None:
+def test_job_produces_chocosgd_output_and_files(tmp_path: Path) -> None:
     flags = (
         f"{CHOCO} sign --arch resnet8 --batch_size 8 --num_epochs 5 --lr 0.01 --data_dir data --launcher threads "
         "--timestamp first --track_time True --display_tracked_time True --n_mpi_process 2 --n_sub_process 2 "
         "--save_some_models 1"
     )
     printed = run_py(tmp_path, *flags.split())
-    for said in (
+    for text_line in (
         *("experiment platform: rank 0", "Run the following cmd:", "Defined dataset.", "consistent model for process"),
         *("Define scheduler: epoch_fields=[(0, 5)]", "'top5': ", "best performance at", "- forward_pass "),
     ):
-        assert said in printed
+        assert text_line in printed
     assert re.search(r"we have 5 epochs, 4 mini-batches .* for training. \d+ mini-batches per device for val", printed)
     folder = tmp_path / "data/checkpoint/cifar10/resnet8/first"
     records = json.loads((folder / "log-1.json").read_text())
@@ -566,10 +569,10 @@ def test_a_job_trains_says_and_leaves_what_chocosgds_does(tmp_path: Path) -> Non
 
 
 @pytest.mark.integration
-def test_workers_that_gossip_read_a_text_each(tmp_path: Path) -> None:
+def test_language_model_trains_with_choco(tmp_path: Path) -> None:
     write_text(tmp_path / "data" / "wikitext-2" / "wikitext-2")
     flags = (
-        f"{READS} {CHOCO} sign --optimizer parallel_choco_v --rnn_n_hidden 8 --rnn_bptt_len 9 --batch_size 2 "
+        f"{LANGUAGE_MODEL} {CHOCO} sign --optimizer parallel_choco_v --rnn_n_hidden 8 --rnn_bptt_len 9 --batch_size 2 "
         "--num_epochs 2 --lr 2 --momentum_factor 0 --data_dir data --launcher threads --timestamp now"
     )
     printed = run_py(tmp_path, *flags.split())
@@ -580,7 +583,7 @@ def test_workers_that_gossip_read_a_text_each(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-def test_a_mistake_is_one_line_and_status_2(tmp_path: Path) -> None:
+def test_usage_error_is_one_line_with_exit_status_2(tmp_path: Path) -> None:
     for flags, expected in (
         (("--optimizr", "sgd"), "run.py: error: unknown option --optimizr; did you mean --optimizer?"),
         (("--data_dir", "nowhere"), "run.py: error: --data_dir nowhere: no such directory"),
@@ -604,7 +607,7 @@ SHIPPED = """
     --lr_scaleup_factor graph --lr_warmup True --lr_warmup_epochs 5 --lr_schedule_scheme custom_multistep
     --lr_change_epochs 150,225 --weight_decay 1e-4 --use_nesterov True --momentum_factor 0.9 --evaluate_avg True
 """
-EXPERIMENTS = {  # of ChocoSGD's exps/: the rest of the command, and the MiB of a message
+EXPERIMENTS = {  # from ChocoSGD's exps/: the remaining flags, and the message size in MiB
     "all-reduce": ("--optimizer sgd --graph_topology complete --n_mpi_process 8", 1.0394),
     "gossip": ("--optimizer sgd --graph_topology ring --n_mpi_process 8", 1.0394),
     "choco": (
@@ -631,7 +634,7 @@ EXPERIMENTS = {  # of ChocoSGD's exps/: the rest of the command, and the MiB of 
 @thorough
 @pytest.mark.parametrize("name", EXPERIMENTS)
 def test_the_experiments_that_chocosgd_ships_run(tmp_path: Path, name: str) -> None:
-    """As they stand, for two steps, which are an epoch of 8 workers: a stop costs more than both."""
+    """Runs the commands for two steps, one epoch of 8 workers; a sync point costs more than both steps."""
     command, mib = EXPERIMENTS[name]
     workers = int(command.split("--n_mpi_process ")[1].split()[0])
     short = "--data_dir data --timestamp now --launcher threads --batch_size 3 --stop_criteria iteration"

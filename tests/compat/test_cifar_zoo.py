@@ -1,4 +1,4 @@
-"""The CIFAR zoo's command lines on our engine: what every flag comes to, what is printed and kept, and real runs."""
+"""The CIFAR zoo's command lines on heturun: flag translation, logs, checkpoints and real runs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.unit.datasets.test_images import with_cifar10
 pytestmark = pytest.mark.forkable
 
 ZOO = ROOT / "examples" / "cifar_zoo"
-EXAMPLES = {  # flag -> a value unlike the usual one, and what has to stand before it for it to matter
+EXAMPLES = {  # flag -> a non-default value, and the flags that it needs to have an effect
     "arch": ("vgg16", ""),
     "depth": ("20", "-a resnet"),
     "block_name": ("Bottleneck", "-a resnet"),
@@ -68,7 +68,7 @@ def settings(line: str) -> Settings:
 
 @pytest.mark.parametrize("flag", [flag for flag in FLAGS if flag != "local_rank"])
 def test_no_flag_is_silently_ignored(flag: str) -> None:
-    """It makes another job, or something is said of it, or it is refused by its name."""
+    """Each flag changes the job, adds a remark, or is rejected by name."""
     value, rest = EXAMPLES[flag]
     before = job(rest)
     for name in FLAGS[flag].names:
@@ -95,7 +95,7 @@ def test_no_flag_is_silently_ignored(flag: str) -> None:
         ("densenet --depth 190 --growthRate 40 --wd 1e-4", "densenet-bc-190-40", 300, (150, 225), 1e-4),
     ],
 )
-def test_commands_of_the_readme_are_what_they_say(
+def test_readme_commands_translate_to_their_settings(
     line: str, model: str, epochs: int, schedule: tuple[int, ...], weight_decay: float
 ) -> None:
     made = settings(f"-a {line} --local_rank=1")
@@ -103,7 +103,7 @@ def test_commands_of_the_readme_are_what_they_say(
     assert (made.learning_rate, made.warmup_epochs, made.batch_size, made.pipeline) == (0.1, 0, 256, "dp")
 
 
-def test_a_bare_name_is_the_network_of_the_readme_and_a_recipe_all_of_its_command() -> None:
+def test_bare_arch_selects_the_readme_model_and_recipe_its_hyperparameters() -> None:
     bare, recipe = settings("-a wrn"), settings("-a wrn --recipe --epochs 3")
     assert bare.model == recipe.model == "wrn-28-10" and settings("-a densenet").model == "densenet-bc-100-12"
     assert (bare.dropout, bare.epochs, bare.lr_factor) == (0, 300, 0.1)
@@ -126,13 +126,13 @@ def test_a_bare_name_is_the_network_of_the_readme_and_a_recipe_all_of_its_comman
         ("--evaluate", "--evaluate needs --resume DIR"),
     ],
 )
-def test_what_cannot_be_is_refused_in_the_words_of_the_zoo(line: str, expected: str) -> None:
+def test_invalid_options_are_rejected_with_the_zoo_flag_names(line: str, expected: str) -> None:
     with pytest.raises(UserError) as caught:
         job(line)
     assert str(caught.value).startswith(expected)
 
 
-def test_a_resumed_run_stays_in_its_folder_whatever_of_it_was_named() -> None:
+def test_resume_keeps_the_checkpoint_directory_of_any_path_in_it() -> None:
     for given in ("mine", "mine/checkpoint.pth.tar", "mine/model_best.pth.tar", "mine/best", "mine/step-00000010"):
         assert settings(f"--resume {given}").checkpoint == "mine"
     assert settings("--resume mine/model_best.pth.tar").resume == "mine/best"
@@ -140,7 +140,7 @@ def test_a_resumed_run_stays_in_its_folder_whatever_of_it_was_named() -> None:
     assert settings("--resume mine -e").checkpoint is None, "a test writes no checkpoints"
 
 
-def test_a_batch_is_no_larger_than_the_part_of_a_process() -> None:
+def test_batch_size_is_capped_at_the_shard_size() -> None:
     small = fit_batch_size(job(""), samples=80, processes=2)
     assert small.settings.batch_size == 40 and "--train-batch 256" in small.remarks[-1]
     assert fit_batch_size(job(""), samples=50_000, processes=2) == job("")
@@ -150,7 +150,7 @@ def epoch(number: int, accuracy: float) -> log_format.ZooEpoch:
     return log_format.ZooEpoch(number, 0.1, 2.0, 2.5, 30.0, accuracy)
 
 
-def test_the_log_of_a_run_that_went_on_from_an_earlier_epoch_has_every_epoch_once() -> None:
+def test_log_drops_later_epochs_after_resuming_from_an_earlier_one() -> None:
     log = ""
     for number, accuracy in ((1, 20.0), (2, 50.0), (3, 40.0), (2, 30.0)):
         log = log_format.with_row(log, epoch(number, accuracy))
@@ -160,9 +160,9 @@ def test_the_log_of_a_run_that_went_on_from_an_earlier_epoch_has_every_epoch_onc
     assert "\t30.000000\t\n" in third and log_format.best_accuracy(log) == 30.0
 
 
-def test_every_rank_says_what_it_trained_itself_and_what_all_of_them_tested() -> None:
-    said: list[str] = []
-    rank = log_format.ZooLogger(1, say=said.append)
+def test_each_rank_logs_local_training_and_global_test_metrics() -> None:
+    output: list[str] = []
+    rank = log_format.ZooLogger(1, say=output.append)
     for event, values in (
         ("settings", {"epochs": 164}),
         ("pipeline", {"loss": 2.0, "acc": 0.25}),
@@ -170,17 +170,17 @@ def test_every_rank_says_what_it_trained_itself_and_what_all_of_them_tested() ->
         ("validation", {"loss": 1.0, "acc": 0.125, "epoch": 0, "update": 7}),
     ):
         rank.write(event, values)
-    assert said == [
+    assert output == [
         "Rank:1 Epoch[1/164]: LR: 0.100, Train loss: 2.00000, Test loss: 1.00000, Train acc: 25.00, Test acc: 12.50."
     ]
 
 
-def test_gpus_mean_the_cpu_where_there_are_none() -> None:
+def test_backend_line_reports_the_cpu_fallback() -> None:
     assert log_format.backend_line(gpus=0, visible="2,3").endswith("CUDA_VISIBLE_DEVICES=2,3 means the CPU")
     assert log_format.backend_line(gpus=2, visible="2,3") == "Using distributed PyTorch with nccl backend"
 
 
-def test_a_new_run_puts_an_earlier_one_aside_and_nothing_else(tmp_path: Path) -> None:
+def test_new_run_archives_only_the_previous_run_files(tmp_path: Path) -> None:
     assert archive_previous_run(tmp_path / "none") is None
     for number in (1, 2):
         (tmp_path / "step-00000010").mkdir()
@@ -191,16 +191,16 @@ def test_a_new_run_puts_an_earlier_one_aside_and_nothing_else(tmp_path: Path) ->
     assert sorted(path.name for path in tmp_path.iterdir()) == ["earlier-1", "earlier-2", "notes"]
 
 
-def test_processes_fill_the_slots_of_one_host_after_the_other() -> None:
+def test_processes_fill_host_slots_in_order() -> None:
     assert hosts_of("a:2,b:2", 3) == ["a", "a", "b"] and hosts_of(None, 2) == ["localhost"] * 2
     for given, expected in (("a:2", "-np 3: -H a:2 has 2 slots"), ("a:x", "-H a:x: 'a:x' is not HOST:SLOTS")):
         with pytest.raises(UserError, match=expected):
             hosts_of(given, 3)
 
 
-def test_processes_of_a_host_take_its_gpus_in_turn() -> None:
+def test_local_ranks_get_gpus_round_robin() -> None:
     def devices(rank: int, gpus: int) -> list[str]:
-        """Of a job of two hosts, two processes each, as the process sees them."""
+        """Return the placement that `rank` sees in a job of two hosts with two processes each."""
         me = RankInfo(launcher="torchrun", rank=rank, size=4, local_rank=rank % 2, local_size=2, host="w")
         return [str(device) for device in replicas(me, gpus=gpus).rows[0]]
 
@@ -213,7 +213,7 @@ def run(script: Any, line: str) -> None:
     script.main(["-a", "alexnet", "-j", "0", *line.split()], script="cifar.py")
 
 
-def test_a_run_goes_on_where_it_was_left_and_its_best_epoch_can_be_tested(
+def test_run_resumes_and_its_best_checkpoint_can_be_evaluated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     with_cifar10(tmp_path / "data")  # 60 images to train on, 12 to test on
@@ -223,9 +223,9 @@ def test_a_run_goes_on_where_it_was_left_and_its_best_epoch_can_be_tested(
     script = importlib.import_module("cifar")
     run(script, "--epochs 1 --train-batch 30 --lr 0.01")
     run(script, "--epochs 2 --train-batch 30 --lr 0.01 --resume checkpoint/checkpoint.pth.tar")
-    said = capfd.readouterr().out
-    assert "    Total params: 2.47M" in said and "Rank:0 Epoch[1/1]: LR: 0.010" in said
-    assert "Rank:0 Epoch[2/2]: LR: 0.010" in said
+    output = capfd.readouterr().out
+    assert "    Total params: 2.47M" in output and "Rank:0 Epoch[1/1]: LR: 0.010" in output
+    assert "Rank:0 Epoch[2/2]: LR: 0.010" in output
     header, *rows = Path("checkpoint/log.txt").read_text().splitlines(keepends=True)
     assert header == log_format.HEADER and len(rows) == 2
     best = max(rows, key=lambda row: float(row.split("\t")[4])).split("\t")
@@ -239,7 +239,7 @@ def test_a_run_goes_on_where_it_was_left_and_its_best_epoch_can_be_tested(
 @pytest.mark.integration
 @thorough
 @pytest.mark.parametrize("framework", ["dist", "horovod"])
-def test_the_launcher_starts_a_process_for_every_gpu_that_is_named(framework: str, tmp_path: Path) -> None:
+def test_launcher_starts_one_process_per_listed_gpu(framework: str, tmp_path: Path) -> None:
     with_cifar10(tmp_path)
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
@@ -253,5 +253,10 @@ def test_the_launcher_starts_a_process_for_every_gpu_that_is_named(framework: st
         timeout=200,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    for said in ("num of gpus: 2", "CUDA_VISIBLE_DEVICES=2,3 means the CPU", "Rank:0 Epoch[1/1]", "Rank:1 Epoch[1/1]"):
-        assert said in done.stdout
+    for output in (
+        "num of gpus: 2",
+        "CUDA_VISIBLE_DEVICES=2,3 means the CPU",
+        "Rank:0 Epoch[1/1]",
+        "Rank:1 Epoch[1/1]",
+    ):
+        assert output in done.stdout

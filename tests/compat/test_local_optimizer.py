@@ -1,6 +1,7 @@
-"""A wrapped optimiser keeps the models of real Gloo processes together; every scenario below runs in all of them.
+"""`get_distributed_optimizer`: local SGD around a torch optimiser, tested on real Gloo processes.
 
-As a program it is one process of that world: `python tests/compat/test_local_optimizer.py RANK FOLDER`.
+Every scenario runs on all ranks. As a script this file is one rank: `python tests/compat/test_local_optimizer.py RANK
+FOLDER`.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from tests.conftest import ROOT, shared_data
 pytestmark = pytest.mark.forkable
 
 WORLD = 4
-LIMIT_S = 240  # for a world that should take ten seconds; the machine may be busy
+LIMIT_S = 240  # the scenarios take about ten seconds on an idle machine
 
 Arguments = dict[str, Any]
 
@@ -79,24 +80,24 @@ def flat(model: nn.Module) -> Tensor:
     return torch.cat([parameter.detach().reshape(-1) for parameter in model.parameters()])
 
 
-def everyones(x: Tensor) -> list[Tensor]:
+def all_gather(x: Tensor) -> list[Tensor]:
     """The tensor of every rank."""
     found = [torch.empty_like(x) for _ in range(dist.get_world_size())]
     dist.all_gather(found, x.contiguous())
     return found
 
 
-def agree(x: Tensor) -> bool:
-    return all(torch.equal(x, other) for other in everyones(x))
+def equal_on_all_ranks(x: Tensor) -> bool:
+    return all(torch.equal(x, other) for other in all_gather(x))
 
 
-def picture(model: nn.Module, optimizer: Optimizer, steps: int) -> str:
-    """ "=" for a step after which all models are equal, "." for another."""
-    drawn = ""
+def sync_pattern(model: nn.Module, optimizer: Optimizer, steps: int) -> str:
+    """Train and return a character per step: "=" if all models are then equal, else "."."""
+    pattern = ""
     for step in range(1, steps + 1):
         train(model, optimizer, 1, first=step)
-        drawn += "=" if agree(flat(model)) else "."
-    return drawn
+        pattern += "=" if equal_on_all_ranks(flat(model)) else "."
+    return pattern
 
 
 # ------------------------------------------------------------------------------------ scenarios, in every process
@@ -108,11 +109,11 @@ def all_begin_with_the_leaders_model() -> None:
     norm = nn.BatchNorm1d(3).double()
     norm.num_batches_tracked += rank
     half = nn.Parameter(torch.full((3,), rank + 1.5, dtype=torch.bfloat16))
-    turned = nn.Parameter(torch.randn(4, 3, generator=torch.Generator().manual_seed(rank)).t())
-    wrap(SGD([*model.parameters(), half, turned], lr=0.1), buffers=norm.buffers())
+    transposed = nn.Parameter(torch.randn(4, 3, generator=torch.Generator().manual_seed(rank)).t())
+    wrap(SGD([*model.parameters(), half, transposed], lr=0.1), buffers=norm.buffers())
     assert torch.equal(flat(model), flat(model_of(0)))
     assert half.tolist() == [1.5] * 3 and norm.num_batches_tracked == 0
-    assert torch.equal(turned, torch.randn(4, 3, generator=torch.Generator().manual_seed(0)).t())
+    assert torch.equal(transposed, torch.randn(4, 3, generator=torch.Generator().manual_seed(0)).t())
 
 
 def averaging_every_step_is_averaging_gradients() -> None:
@@ -131,6 +132,7 @@ def averaging_every_step_is_averaging_gradients() -> None:
 
 
 def models_meet_when_the_picture_says_so() -> None:
+    """Models are averaged at exactly the expected steps."""
     for expected, arguments in (
         ("..=..=..=", {"local_steps": 3}),
         ("...=...=.", {}),
@@ -140,7 +142,7 @@ def models_meet_when_the_picture_says_so() -> None:
     ):
         model = model_of(dist.get_rank())
         optimizer = wrap(SGD(model.parameters(), lr=0.1, momentum=0.9), "post_local_sgd", **arguments)
-        assert picture(model, optimizer, 9) == expected, arguments
+        assert sync_pattern(model, optimizer, 9) == expected, arguments
 
 
 def the_average_is_the_mean_and_keeps_the_mean() -> None:
@@ -149,7 +151,7 @@ def the_average_is_the_mean_and_keeps_the_mean() -> None:
     alone = copy.deepcopy(model)
     train(alone, SGD(alone.parameters(), lr=0.1), 2)
     train(model, optimizer, 2)
-    torch.testing.assert_close(flat(model), torch.stack(everyones(flat(alone))).mean(0), rtol=1e-6, atol=1e-6)
+    torch.testing.assert_close(flat(model), torch.stack(all_gather(flat(alone))).mean(0), rtol=1e-6, atol=1e-6)
 
 
 def after_a_single_process_phase_all_have_what_the_leader_did() -> None:
@@ -175,7 +177,7 @@ def groups_that_opt_out_stay_each_processs_own() -> None:
         own.sum().backward()
         backward(shared, step, rank)
         optimizer.step()
-    assert agree(flat(shared))
+    assert equal_on_all_ranks(flat(shared))
     torch.testing.assert_close(own.detach(), torch.full((2 + rank,), rank - 0.2))
     saved = optimizer.state_dict()
     saved["param_groups"][1].pop("allow_data_parallelism")
@@ -196,12 +198,12 @@ def a_group_may_be_some_of_the_ranks() -> None:
         assert torch.equal(flat(model), flat(model_of(min(members))))
         assert (optimizer.rank, optimizer.group, optimizer.world_size) == (rank, sorted(members), 2)
         train(model, optimizer, 2)
-    weights = everyones(flat(model))
+    weights = all_gather(flat(model))
     assert torch.equal(weights[0], weights[2]) and torch.equal(weights[1], weights[3])
     assert not torch.equal(weights[0], weights[1])
     model = model_of(rank)
     train(model, wrap(SGD(model.parameters(), lr=0.1), group=[rank], size=1), 4)
-    assert not agree(flat(model))
+    assert not equal_on_all_ranks(flat(model))
 
 
 def a_hierarchy_averages_in_the_node_first() -> None:
@@ -210,15 +212,15 @@ def a_hierarchy_averages_in_the_node_first() -> None:
         model = model_of(rank)
         local = SGD(model.parameters(), lr=0.1)
         optimizer = wrap(local, "hierarchical_local_sgd", local_sync_freq=2, global_sync_freq=2, **node)
-        drawn = ""
+        pattern = ""
         for step in range(1, 9):
             train(model, optimizer, 1, first=step)
-            kinds = len({tuple(x.tolist()) for x in everyones(flat(model))})
-            drawn += {WORLD: ".", 2: "n", 1: "A"}[kinds]
-        assert drawn == ".n.A.n.A", node
+            kinds = len({tuple(x.tolist()) for x in all_gather(flat(model))})
+            pattern += {WORLD: ".", 2: "n", 1: "A"}[kinds]
+        assert pattern == ".n.A.n.A", node
     model = model_of(rank)
-    optimizer = wrap(SGD(model.parameters(), lr=0.1), "hierarchical_local_sgd")  # one host: every average is of all
-    assert picture(model, optimizer, 9) == "...=...=."
+    optimizer = wrap(SGD(model.parameters(), lr=0.1), "hierarchical_local_sgd")  # one host: every average is global
+    assert sync_pattern(model, optimizer, 9) == "...=...=."
 
 
 def momentum_is_kept_averaged_or_reset() -> None:
@@ -232,10 +234,10 @@ def momentum_is_kept_averaged_or_reset() -> None:
             entry = optimizer.state[model.weight]
             names = [name for name, value in entry.items() if value.shape == model.weight.shape]
             states[policy] = torch.cat([entry[name].reshape(-1) for name in names])
-            train(model, optimizer, 2, first=3)  # what is left of the state goes on
-            assert agree(flat(model)), (make, policy)
-        assert not agree(states["keep"])
-        torch.testing.assert_close(states["average"], torch.stack(everyones(states["keep"])).mean(0))
+            train(model, optimizer, 2, first=3)  # training continues from the remaining state
+            assert equal_on_all_ranks(flat(model)), (make, policy)
+        assert not equal_on_all_ranks(states["keep"])
+        torch.testing.assert_close(states["average"], torch.stack(all_gather(states["keep"])).mean(0))
         assert not states["reset"].any()
 
 
@@ -243,11 +245,11 @@ def a_copy_takes_the_leaders_momentum_if_momentum_is_averaged() -> None:
     model = model_of(dist.get_rank())
     optimizer = wrap(SGD(model.parameters(), lr=0.1, momentum=0.9), initial_steps=2, momentum="average")
     train(model, optimizer, 2)
-    assert agree(optimizer.state[model.weight]["momentum_buffer"])
+    assert equal_on_all_ranks(optimizer.state[model.weight]["momentum_buffer"])
 
 
 def a_parameter_without_gradients_somewhere_upsets_nobody() -> None:
-    """A state that a process does not have takes part as zero."""
+    """Optimiser state that is missing on a rank counts as zero in the average."""
     model = model_of(dist.get_rank())
     optimizer = wrap(Adam(model.parameters()), local_steps=1, momentum="average")
     for step in range(3):
@@ -256,7 +258,7 @@ def a_parameter_without_gradients_somewhere_upsets_nobody() -> None:
         if dist.get_rank() != 2:
             model.bias.grad = None
         optimizer.step()
-    assert agree(flat(model)) and agree(optimizer.state[model.weight]["exp_avg"])
+    assert equal_on_all_ranks(flat(model)) and equal_on_all_ranks(optimizer.state[model.weight]["exp_avg"])
     assert (model.bias in optimizer.state) == (dist.get_rank() == 2)
 
 
@@ -266,9 +268,9 @@ def buffers_are_averaged_with_the_parameters() -> None:
     optimizer = wrap(SGD(model.parameters(), lr=0.1), local_steps=2, buffers=model.buffers())
     mean = model[1].running_mean
     train(model, optimizer, 1)
-    assert not agree(mean)
+    assert not equal_on_all_ranks(mean)
     train(model, optimizer, 1, first=2)
-    assert agree(mean) and agree(flat(model)) and model[1].num_batches_tracked == 2
+    assert equal_on_all_ranks(mean) and equal_on_all_ranks(flat(model)) and model[1].num_batches_tracked == 2
 
 
 def low_precision_is_averaged_in_high() -> None:
@@ -288,7 +290,7 @@ def slowmo_steps_from_mean_to_mean() -> None:
     for first in (1, 3, 5):
         nn.utils.vector_to_parameters(x.clone(), mirror.parameters())
         train(mirror, SGD(mirror.parameters(), lr=0.05), 2, first=first)
-        mean = torch.stack(everyones(flat(mirror))).mean(0)
+        mean = torch.stack(all_gather(flat(mirror))).mean(0)
         u = 0.5 * u + (x - mean) / 0.05
         x = x - 0.8 * 0.05 * u
         train(model, optimizer, 2, first=first)
@@ -304,7 +306,7 @@ def diloco_is_nesterov_on_the_averaged_delta() -> None:
     for first in (1, 4, 7):
         mirror.load_state_dict(outer.state_dict())
         train(mirror, local, 3, first=first)
-        mean = torch.stack(everyones(flat(mirror))).mean(0)
+        mean = torch.stack(all_gather(flat(mirror))).mean(0)
         delta = flat(outer) - mean
         outer.weight.grad, outer.bias.grad = delta[:15].view(3, 5).clone(), delta[15:].clone()
         nesterov.step()
@@ -313,7 +315,7 @@ def diloco_is_nesterov_on_the_averaged_delta() -> None:
 
 
 def an_outer_step_begins_at_the_weights_of_the_first_step() -> None:
-    """Weights loaded after the optimiser was made are no progress of training."""
+    """Weights loaded after the optimiser was built do not count towards the outer gradient."""
     model = model_of(0)
     optimizer = wrap(SGD(model.parameters(), lr=0.0), local_steps=1, outer_learning_rate=0.7)
     model.load_state_dict(model_of(5).state_dict())
@@ -348,6 +350,7 @@ def a_run_resumes_as_if_it_had_not_stopped() -> None:
 
 
 def another_ranks_file_changes_nobodys_rank() -> None:
+    """Loading another rank's state dict keeps this rank's identity."""
     rank = dist.get_rank()
     model = model_of(rank)
     optimizer = wrap(SGD(model.parameters(), lr=0.05, momentum=0.9), local_steps=3)
@@ -361,9 +364,9 @@ def another_ranks_file_changes_nobodys_rank() -> None:
     resumed.load_state_dict(files[0])
     assert (resumed.rank, resumed.world_size, resumed.group) == (rank, WORLD, [0, 1, 2, 3])
     assert (resumed.step_counter, resumed.local_steps, resumed.param_groups[0]["lr"]) == (4, 3, 0.05)
-    assert picture(again, resumed, 6) == ".=..=."  # c = 5, 6, ...
-    SGD(again.parameters(), lr=0.1).load_state_dict(files[0])  # a plain optimiser reads it, too
-    resumed.load_state_dict(SGD(again.parameters(), lr=0.3).state_dict())  # and is read
+    assert sync_pattern(again, resumed, 6) == ".=..=."  # c = 5, 6, ...
+    SGD(again.parameters(), lr=0.1).load_state_dict(files[0])  # a plain optimiser can load it
+    resumed.load_state_dict(SGD(again.parameters(), lr=0.3).state_dict())  # and the reverse
     assert (resumed.step_counter, resumed.param_groups[0]["lr"]) == (10, 0.3)
 
 
@@ -377,7 +380,7 @@ def an_added_group_begins_as_the_leaders() -> None:
         assert torch.equal(flat(late), flat(model_of(4)))
         both = nn.Sequential(model, nn.Linear(3, 5, bias=False).requires_grad_(False), late)
         train(both, optimizer, 1, first=4)
-        assert agree(flat(model)) and agree(flat(late))
+        assert equal_on_all_ranks(flat(model)) and equal_on_all_ranks(flat(late))
 
 
 def a_scaler_that_skips_one_processs_step_holds_nobody_up() -> None:
@@ -395,18 +398,19 @@ def a_scaler_that_skips_one_processs_step_holds_nobody_up() -> None:
             scaler.unscale_(optimizer)
         scaler.step(optimizer)
         scaler.update()
-    assert optimizer.step_counter == 2 and agree(flat(model)) and bool(flat(model).isfinite().all())
+    assert optimizer.step_counter == 2 and equal_on_all_ranks(flat(model)) and bool(flat(model).isfinite().all())
     steps = 1 if rank == 1 else 2
     train(plain, SGD(plain.parameters(), lr=0.1), steps)
-    torch.testing.assert_close(flat(model), torch.stack(everyones(flat(plain))).mean(0), rtol=1e-5, atol=1e-6)
+    torch.testing.assert_close(flat(model), torch.stack(all_gather(flat(plain))).mean(0), rtol=1e-5, atol=1e-6)
 
 
 def processes_that_do_not_agree_are_told_at_once() -> None:
+    """Settings or shapes that differ between ranks raise at construction."""
     rank = dist.get_rank()
     model = model_of(0)
     with pytest.raises(ValueError, match=r"settings of rank 3: .*local_steps=9.*; of rank 0: .*local_steps=4"):
         wrap(SGD(model.parameters(), lr=0.1), local_steps=9 if rank == 3 else 4)
-    wrap(SGD(model.parameters(), lr=0.1), **({"local_steps": 4} if rank else {}))  # a default that is given is the same
+    wrap(SGD(model.parameters(), lr=0.1), **({"local_steps": 4} if rank else {}))  # an explicit default is equal
     with pytest.raises(ValueError, match="shared tensors of rank 2"):
         wrap(SGD(nn.Linear(5 + (rank == 2), 3).parameters(), lr=0.1))
     with pytest.raises(ValueError, match="node_size is 3, which does not divide the group's 4 processes"):
@@ -414,6 +418,7 @@ def processes_that_do_not_agree_are_told_at_once() -> None:
 
 
 def a_wrong_place_in_the_world_is_an_error() -> None:
+    """An inconsistent rank, world size, group or device raises."""
     rank = dist.get_rank()
     local = SGD(model_of(0).parameters(), lr=0.1)
     make = partial(pipeline.get_distributed_optimizer, "local_sgd", local)
@@ -431,7 +436,7 @@ def a_wrong_place_in_the_world_is_an_error() -> None:
 
 
 def a_process_that_does_not_come_is_named_by_the_others() -> None:
-    """The last scenario: it breaks the connections."""
+    """A missing rank raises `PeerLost` on the others. This must run last: it breaks the connections."""
     rank = dist.get_rank()
     group = dist.new_group(list(range(WORLD)), timeout=timedelta(seconds=60))
     model = model_of(rank)
@@ -469,7 +474,7 @@ SCENARIOS: tuple[Callable[[], None], ...] = (
 
 
 def main() -> None:
-    """All scenarios up to the first that fails here; its peers fail at their deadline."""
+    """Run the scenarios until one fails on this rank; its peers then time out."""
     rank, folder = int(sys.argv[1]), Path(sys.argv[2])
     torch.set_num_threads(1)
     dist.init_process_group(
@@ -484,7 +489,7 @@ def main() -> None:
             results[scenario.__name__] = f"rank {rank}: {traceback.format_exc()}"
             break
     (folder / f"{rank}.json").write_text(json.dumps(results))
-    os._exit(0)  # the last scenario left connections that nobody can close in order
+    os._exit(0)  # the last scenario left connections that cannot be closed cleanly
 
 
 # ------------------------------------------------------------------------------------------------ the tests proper
@@ -492,7 +497,7 @@ def main() -> None:
 
 @pytest.fixture(scope="module")
 def outcomes(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, str]]:
-    """What every process says of every scenario."""
+    """Run all scenarios and return each rank's results."""
     folder = tmp_path_factory.mktemp("world")
     environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     command = [sys.executable, __file__]
@@ -506,7 +511,7 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, str]]:
         for worker in workers:
             worker.wait(max(0.1, deadline - time.monotonic()))
     except subprocess.TimeoutExpired:
-        pass  # the results that are missing say so
+        pass  # reported as missing results
     finally:
         for worker in workers:
             worker.kill()
@@ -519,13 +524,13 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, str]]:
 @pytest.mark.integration
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
 @pytest.mark.xdist_group("local_optimizer")  # one set of processes runs all scenarios
-def test_in_a_world_of_processes(scenario: Callable[[], None], outcomes: list[dict[str, str]]) -> None:
-    said = [results.get(scenario.__name__, f"not reached: {list(results.values())[-1]}") for results in outcomes]
-    assert said == ["passed"] * WORLD, "\n".join(said)
+def test_scenario_passes_on_all_ranks(scenario: Callable[[], None], outcomes: list[dict[str, str]]) -> None:
+    verdicts = [results.get(scenario.__name__, f"not reached: {list(results.values())[-1]}") for results in outcomes]
+    assert verdicts == ["passed"] * WORLD, "\n".join(verdicts)
 
 
 def alone(local: Optimizer, alg: str = "local_sgd", **arguments: Any) -> Any:
-    """Wrapped in a process without connections."""
+    """Wrap an optimiser in a world of one, without a process group."""
     return pipeline.get_distributed_optimizer(alg, local, 0, 1, None, arguments)
 
 
@@ -541,7 +546,7 @@ def test_importing_the_package_imports_no_torch() -> None:
         pipeline.nothing  # noqa: B018
 
 
-def test_the_arguments_are_those_of_the_reference() -> None:
+def test_signature_and_defaults_match_the_original_api() -> None:
     names = list(inspect.signature(pipeline.get_distributed_optimizer).parameters)
     assert names == ["alg", "local_optimizer", "rank", "world_size", "group", "arg_dict"]
     optimizer = alone(sgd(), initial_steps=7)
@@ -568,19 +573,19 @@ def test_the_arguments_are_those_of_the_reference() -> None:
         ("hierarchical_local_sgd", {"node_size": 1, "node_id": 0}, "both node_size and node_id"),
     ],
 )
-def test_a_mistake_is_named_with_the_choices(alg: str, arguments: Arguments, message: str) -> None:
+def test_invalid_argument_error_lists_the_choices(alg: str, arguments: Arguments, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         alone(sgd(), alg, **arguments)
 
 
-def test_a_world_needs_connections_and_an_optimizer() -> None:
+def test_missing_process_group_or_non_optimizer_is_rejected() -> None:
     with pytest.raises(ValueError, match="call init_process_group first"):
         pipeline.get_distributed_optimizer("local_sgd", sgd(), 0, 2, None, {})
     with pytest.raises(ValueError, match="local_optimizer is a list"):
         pipeline.get_distributed_optimizer("local_sgd", [], 0, 1, None, {})  # type: ignore[arg-type]
 
 
-def test_it_is_the_local_optimizer_to_whoever_looks() -> None:
+def test_wrapper_delegates_to_the_local_optimizer() -> None:
     local = sgd(momentum=0.9)
     optimizer = alone(local)
     called: list[Optimizer] = []
@@ -600,7 +605,7 @@ def test_it_is_the_local_optimizer_to_whoever_looks() -> None:
 
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("bound_to", ["the wrapper", "the local optimizer"])
-def test_learning_rate_schedulers_work_bound_to_either(bound_to: str) -> None:
+def test_lr_scheduler_works_on_the_wrapper_and_the_local_optimizer(bound_to: str) -> None:
     optimizer = alone(sgd(momentum=0.9))
     bound = optimizer if bound_to == "the wrapper" else optimizer.local_optimizer
     scheduler = StepLR(bound, 2)
@@ -613,8 +618,8 @@ def test_learning_rate_schedulers_work_bound_to_either(bound_to: str) -> None:
     OneCycleLR(bound, max_lr=1.0, total_steps=10)  # reads `defaults`, too
 
 
-def test_slowmo_stands_still_while_the_rate_is_zero() -> None:
-    """A warm-up that begins at zero divides nothing by it."""
+def test_slowmo_leaves_weights_unchanged_at_zero_learning_rate() -> None:
+    """A warm-up that starts at zero must not cause a division by zero."""
     optimizer = alone(sgd(lr=0.0), local_steps=1, slowmo_beta=0.7)
     before = [parameter.clone() for parameter in optimizer.param_groups[0]["params"]]
     optimizer.step()

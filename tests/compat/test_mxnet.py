@@ -1,4 +1,4 @@
-"""MXNet's command lines on our engine: what every flag comes to, what is printed and kept, networks, and real runs."""
+"""MXNet's command lines on heturun: flag translation, log format, networks, .params files and real runs."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.helpers.heturun_jobs import clean_environment
 
 pytestmark = pytest.mark.forkable
 
-EXAMPLES = {  # flag -> a value unlike the usual one, and what has to stand before it for it to matter
+EXAMPLES = {  # flag -> a non-default value, and the flags that it needs to have an effect
     "network": ("vgg", "--num-layers 11"),
     "num_layers": ("18", ""),
     "gpus": ("0", ""),
@@ -65,11 +65,11 @@ EXAMPLES = {  # flag -> a value unlike the usual one, and what has to stand befo
     "image_shape": ("3,64,64", ""),
     "data_nthreads": ("1", ""),
 }
-IN_THE_SCRIPT = {  # which reads them itself
+SCRIPT_FLAGS = {  # read by the script, not by `translate`
     "model_prefix", "save_period", "monitor", "test_io", "log_file", "num_classes", "num_examples", "benchmark",
     "data_train", "data_train_idx", "data_val", "data_val_idx", "data_dir", "add_stn",
 }  # fmt: skip
-OF_IMAGES = {
+AUGMENTATION_EXAMPLES = {
     "rgb_mean": "1,2,3", "rgb_std": "1,2,3", "pad_size": "4", "fill_value": "1", "random_crop": "0",
     "random_mirror": "0", "max_random_h": "1", "max_random_s": "1", "max_random_l": "1",
     "min_random_aspect_ratio": "0.5", "max_random_aspect_ratio": "0.5", "max_random_rotate_angle": "3",
@@ -89,7 +89,7 @@ def settings(line: str) -> Settings:
 
 @pytest.mark.parametrize("flag", EXAMPLES)
 def test_no_flag_is_silently_ignored(flag: str) -> None:
-    """It makes another job, or something is said of it, or it is refused by its name."""
+    """Each flag changes the job, adds a remark, or is rejected by name."""
     value, rest = EXAMPLES[flag]
     before, name = job(rest), FLAGS[flag].names[0]
     try:
@@ -98,14 +98,14 @@ def test_no_flag_is_silently_ignored(flag: str) -> None:
         assert str(error).startswith(f"{name} {value}: ") and ";" in str(error), error
 
 
-@pytest.mark.parametrize("flag", OF_IMAGES)
-def test_no_flag_about_images_is_ignored(flag: str) -> None:
+@pytest.mark.parametrize("flag", AUGMENTATION_EXAMPLES)
+def test_no_augmentation_flag_is_ignored(flag: str) -> None:
     before = augmentation.for_training(parse([]))
-    assert augmentation.for_training(parse([FLAGS[flag].names[0], OF_IMAGES[flag]])) != before
+    assert augmentation.for_training(parse([FLAGS[flag].names[0], AUGMENTATION_EXAMPLES[flag]])) != before
 
 
 def test_every_flag_has_an_example() -> None:
-    assert {*EXAMPLES, *IN_THE_SCRIPT, *OF_IMAGES} == set(FLAGS)
+    assert {*EXAMPLES, *SCRIPT_FLAGS, *AUGMENTATION_EXAMPLES} == set(FLAGS)
 
 
 @pytest.mark.parametrize(
@@ -127,13 +127,13 @@ def test_every_flag_has_an_example() -> None:
         ("--save-period 0", "--save-period 0: expected 1 or more"),
     ],
 )
-def test_what_cannot_be_is_refused_in_one_line_and_in_their_words(line: str, complaint: str) -> None:
+def test_invalid_options_are_rejected_in_one_line_with_mxnet_flag_names(line: str, complaint: str) -> None:
     with pytest.raises(UserError, match=complaint) as error:
         job(line)
     assert "\n" not in str(error.value)
 
 
-def test_scripts_begin_with_what_theirs_do() -> None:
+def test_script_defaults_match_mxnet() -> None:
     found = [(job(script=script).settings, job(script=script).pictures) for script in (IMAGENET, CIFAR10, MNIST)]
     assert [(each.model, each.epochs, each.learning_rate, each.lr_milestones) for each, _ in found] == [
         ("mxnet-resnet50", 80, 0.1, (30, 60)),
@@ -143,7 +143,7 @@ def test_scripts_begin_with_what_theirs_do() -> None:
     assert [tuple(shape) for _, shape in found] == [(3, 224, 224), (3, 28, 28), (1, 28, 28)]
 
 
-def test_a_run_that_goes_on_begins_with_the_rate_of_its_epoch() -> None:
+def test_load_epoch_shifts_the_learning_rate_schedule() -> None:
     later = settings("--load-epoch 40 --model-prefix m/m")
     assert (later.epochs, later.lr_milestones, later.init) == (40, (20,), "m/m-0040.params")
     assert later.learning_rate == pytest.approx(0.01) and later.seed != settings("").seed
@@ -152,7 +152,7 @@ def test_a_run_that_goes_on_begins_with_the_rate_of_its_epoch() -> None:
     assert (power.lr_schedule, power.lr_power) == ("poly", 3.0)
 
 
-def test_the_gpus_of_a_machine_share_its_batch_and_there_may_be_none() -> None:
+def test_gpus_split_the_batch_and_fall_back_to_the_cpu() -> None:
     assert job("--gpus 0,1,2,3 --batch-size 64", gpus=4, processes=4).settings.batch_size == 16
     assert job("--gpus 0,1 --batch-size 64", gpus=2, processes=2).remarks == ()
     alone = job("--gpus 0,1,2,3 --batch-size 64 --dtype float16", processes=4)
@@ -161,14 +161,14 @@ def test_the_gpus_of_a_machine_share_its_batch_and_there_may_be_none() -> None:
     assert job("--gpus 0 --dtype float16", gpus=1).settings.amp == "fp16"
 
 
-def test_an_epoch_has_as_many_images_as_there_are() -> None:
+def test_wrong_num_examples_gives_a_warning() -> None:
     assert not [*num_examples_warnings(parse([]), 200), *num_examples_warnings(parse(["--num-examples", "200"]), 200)]
     assert list(num_examples_warnings(parse(["--num-examples", "100"]), 200)) == [
         "--num-examples 100: there are 200; an epoch uses all of them"
     ]
 
 
-def test_late_gradients_are_compensated_where_there_are_any() -> None:
+def test_dcasgd_compensates_delay_only_with_dist_async() -> None:
     assert settings("--optimizer dcasgd --kv-store dist_async").async_rule == "dc-asgd"
     assert "so it is sgd" in job("--optimizer dcasgd").remarks[0]
     assert [needs_servers(parse(["--kv-store", name])) for name in ("device", "dist_device_sync")] == [False, True]
@@ -177,14 +177,14 @@ def test_late_gradients_are_compensated_where_there_are_any() -> None:
 # ---------------------------------------------------------------- lines
 
 
-def said_of(updates: int, *, top_k: int = 0, loss: str = "", seconds: float = 0.5) -> list[str]:
-    """What is printed of an epoch of so many batches of 64, of which only the first has a sample that is right."""
-    said: list[str] = []
+def epoch_log(updates: int, *, top_k: int = 0, loss: str = "", seconds: float = 0.5) -> list[str]:
+    """Return the log of an epoch of `updates` batches of 64, with one correct sample, in the first batch."""
+    logged: list[str] = []
     clock = iter(seconds * count for count in range(1000))
     criterion = Classification(top_k=(1, top_k or 1))
     metrics = job(f"--top-k {top_k} --loss {loss}" if loss else f"--top-k {top_k}").metrics
     lines = MxLogger(
-        say=said.append,
+        say=logged.append,
         now=lambda: next(clock),
         metrics=metrics,
         means=criterion.means,
@@ -198,12 +198,12 @@ def said_of(updates: int, *, top_k: int = 0, loss: str = "", seconds: float = 0.
         lines.write("update", {"epoch": 0, "batch": batch, "update": batch, "lr": rate, "sums": sums})
     lines.write("train", {"epoch": 0, "seconds": 12.3456})
     lines.write("validation", {"epoch": 0, "acc": 0.5, "acc5": 0.75, "loss": 1.0})
-    return said
+    return logged
 
 
-def test_lines_are_those_of_mxnet_to_the_letter() -> None:
-    """The first one is over 21 batches: 1 / (21 * 64) is the number in the log that everybody copies."""
-    assert said_of(45, seconds=2.0) == [
+def test_log_lines_match_mxnet_exactly() -> None:
+    """The first line covers 21 batches: 1 / (21 * 64) = 0.000744, as in MXNet's widely quoted log."""
+    assert epoch_log(45, seconds=2.0) == [
         "Epoch[2] Batch [20]\tSpeed: 640.00 samples/sec\taccuracy=0.000744",
         "Update[30]: Change learning rate to 1.00000e-02",
         "Epoch[2] Batch [40]\tSpeed: 640.00 samples/sec\taccuracy=0.000000",
@@ -213,14 +213,14 @@ def test_lines_are_those_of_mxnet_to_the_letter() -> None:
     ]
 
 
-def test_more_can_be_measured_and_an_epoch_may_end_with_a_line() -> None:
-    first, *rest = said_of(21, top_k=5, loss="ce,nll_loss")
+def test_extra_metrics_are_logged_and_an_empty_window_gives_nan() -> None:
+    first, *rest = epoch_log(21, top_k=5, loss="ce,nll_loss")
     assert first.endswith("\taccuracy=0.000744\ttop_k_accuracy_5=0.500000\tcross-entropy=1.000000\tnll-loss=1.000000")
     assert rest[:2] == ["Epoch[2] Train-accuracy=nan", "Epoch[2] Train-top_k_accuracy_5=nan"]
     assert rest[-1] == "Epoch[2] Validation-nll-loss=1.000000"
 
 
-def test_lbsgd_says_how_large_its_batches_are() -> None:
+def test_lbsgd_logs_its_batch_scale() -> None:
     asked = settings("--optimizer lbsgd --warmup-strategy power2")
     assert large_batch_lines(asked, scale=4, batches_per_epoch=25) == [
         "Running Large-Batch SGD Algorithm",
@@ -228,7 +228,7 @@ def test_lbsgd_says_how_large_its_batches_are() -> None:
     ]
 
 
-def test_reading_counts_batches_from_zero() -> None:
+def test_io_benchmark_counts_batches_from_zero() -> None:
     clock = iter((0.0, 2.0, 6.0))
     found = list(io_benchmark_lines(range(45), batch_size=8, disp_batches=20, now=lambda: next(clock)))
     assert found == ["Batch [19]\tSpeed: 80.00 samples/sec", "Batch [39]\tSpeed: 40.00 samples/sec"]
@@ -252,14 +252,14 @@ SIZES = {  # network, layers, side, classes -> weights and biases: arrays, MB; p
 
 
 def arrays_of(network: str, depth: int, side: int, classes: int) -> dict[str, torch.Tensor]:
-    """The network's arrays under MXNet's names, without numbers in them."""
+    """Return the network's meta tensors under MXNet's names."""
     model = make_model(model_of(network, depth, side=side), num_classes=classes, image_size=side)
     with torch.device("meta"):
         return to_mxnet_names(full_state(model, list(build_whole(model, 0).links)))
 
 
 @pytest.mark.parametrize("network", SIZES, ids=lambda network: "-".join(map(str, network)))
-def test_a_network_has_the_arrays_and_the_size_of_mxnets(network: tuple[str, int, int, int]) -> None:
+def test_network_has_mxnets_array_count_and_size(network: tuple[str, int, int, int]) -> None:
     arrays, megabytes, parameters = SIZES[network]
     found = arrays_of(*network)
     measured = [array.numel() for name, array in found.items() if name.endswith(("_weight", "_bias"))]
@@ -268,7 +268,7 @@ def test_a_network_has_the_arrays_and_the_size_of_mxnets(network: tuple[str, int
         assert sum(array.numel() for name, array in found.items() if name.startswith("arg:")) == parameters
 
 
-def test_arrays_have_the_names_of_mxnets() -> None:
+def test_arrays_have_mxnet_names() -> None:
     names = set(arrays_of("resnet", 18, 224, 10))
     assert {"arg:conv0_weight", "arg:bn_data_gamma", "aux:bn0_moving_var", "arg:stage2_unit1_sc_weight"} <= names
     assert {"arg:stage4_unit2_bn2_beta", "aux:bn1_moving_mean", "arg:fc1_weight", "arg:fc1_bias"} <= names
@@ -295,14 +295,14 @@ def test_arrays_have_the_names_of_mxnets() -> None:
     ],
 )
 def test_every_network_gives_a_score_for_every_class(name: str, side: int) -> None:
-    """Of pictures without numbers, which have one channel."""
+    """Uses single-channel images on the meta device."""
     model = make_model(name, num_classes=7, image_size=side, channels=1)
     with torch.device("meta"):
         whole = build_whole(model, 0)
     assert whole(*(tensor.to("meta") for tensor in model.sample(2))).shape == (2, 7)
 
 
-def test_the_second_mobilenet_is_torchvisions() -> None:
+def test_mobilenet_v2_matches_torchvision() -> None:
     theirs = mobilenet_v2(num_classes=7).eval()
     model = make_model("mxnet-mobilenetv2", num_classes=7, image_size=32)
     ours = build_whole(model, 0).eval()
@@ -312,7 +312,7 @@ def test_the_second_mobilenet_is_torchvisions() -> None:
     torch.testing.assert_close(ours(images), theirs(images))
 
 
-def test_a_network_that_fits_no_image_of_this_size_is_refused() -> None:
+def test_depth_that_does_not_suit_the_image_size_is_rejected() -> None:
     for name, side, expected in (
         ("resnet19", 28, "expected 6n"),
         ("resnet20", 224, "expected 18"),
@@ -322,9 +322,9 @@ def test_a_network_that_fits_no_image_of_this_size_is_refused() -> None:
             make_model(f"mxnet-{name}", image_size=side)
 
 
-def test_first_weights_are_as_large_as_their_name_says() -> None:
+def test_initializers_have_the_expected_standard_deviation() -> None:
     model = make_model("mxnet-lenet", num_classes=10)
-    kernel = "fullyconnected0.weight"  # 500 from 800
+    kernel = "fullyconnected0.weight"  # 800 inputs, 500 outputs
     deviations = {"xavier": (2 / 1300) ** 0.5, "msra": (4 / 1.0625 / 1300) ** 0.5, "relu": 0.05, "normal": 0.01,
                   "uniform": 0.07 / 3**0.5, "orthogonal": (2 / 800) ** 0.5, "one": 0.0, "zero": 0.0}  # fmt: skip
     assert deviations.keys() == INITIALIZERS.keys()
@@ -338,7 +338,7 @@ def test_first_weights_are_as_large_as_their_name_says() -> None:
 # ---------------------------------------------------------------- .params
 
 
-def test_a_params_file_is_the_one_that_mxnet_writes() -> None:
+def test_params_file_matches_mxnet_byte_for_byte() -> None:
     arrays = {
         "arg:fc1_weight": torch.arange(1.0, 7.0).view(2, 3),
         "arg:fc1_bias": torch.tensor([0.5, -1.0]),
@@ -354,7 +354,7 @@ def test_a_params_file_is_the_one_that_mxnet_writes() -> None:
             from_bytes(damaged)
 
 
-def test_names_of_weights_go_there_and_back() -> None:
+def test_weight_names_round_trip() -> None:
     model = make_model("mxnet-resnet8")
     state = full_state(model, list(build_whole(model, 0).links))
     assert {from_mxnet_name(name) for name in to_mxnet_names(state)} == {
@@ -366,7 +366,7 @@ def test_names_of_weights_go_there_and_back() -> None:
 
 
 def write_records(stem: Path, count: int) -> None:
-    """Pictures of 32 pixels, each of one colour, which says its class."""
+    """Write 32 x 32 images whose uniform colour encodes their class."""
     with RecordWriter(stem) as writer:
         for number in range(count):
             png = BytesIO()
@@ -375,12 +375,14 @@ def write_records(stem: Path, count: int) -> None:
 
 
 def run(capfd: pytest.CaptureFixture[str], line: str, script: str = IMAGENET) -> list[str]:
-    """What it says in MXNet's way."""
+    """Run the script and return its MXNet-style log lines."""
     importlib.import_module("train_imagenet").main(line.split(), script=script)
-    return [said[len("INFO:root:") :] for said in capfd.readouterr().out.splitlines() if said.startswith("INFO:root:")]
+    return [
+        logged[len("INFO:root:") :] for logged in capfd.readouterr().out.splitlines() if logged.startswith("INFO:root:")
+    ]
 
 
-def test_a_run_says_and_leaves_what_mxnets_does_and_another_goes_on_with_it(
+def test_run_produces_mxnet_logs_and_files_and_resumes_from_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -392,7 +394,7 @@ def test_a_run_says_and_leaves_what_mxnets_does_and_another_goes_on_with_it(
         "--disp-batches 2 --data-nthreads 0 --model-prefix m/m --lr 0.01 --lr-step-epochs 1 --log-file log/all.log"
     )
     first = run(capfd, f"{line} --num-epochs 1 --monitor 4")
-    kinds = [re.sub(r"[\d.]+", "N", said) for said in first if said.startswith(("Epoch", "Saved"))]
+    kinds = [re.sub(r"[\d.]+", "N", logged) for logged in first if logged.startswith(("Epoch", "Saved"))]
     assert kinds == [
         *["Epoch[N] Batch [N]\tSpeed: N samples/sec\taccuracy=N"] * 2,
         "Epoch[N] Train-accuracy=N",
@@ -400,9 +402,9 @@ def test_a_run_says_and_leaves_what_mxnets_does_and_another_goes_on_with_it(
         'Saved checkpoint to "m/m-N"params"'.replace('N"', "N"),
         "Epoch[N] Validation-accuracy=N",
     ]
-    looked = [said.split() for said in first if said.startswith("Batch:")]
-    assert {words[1] for words in looked} == {"1", "5"}
-    assert {"conv0_output", "stage1_unit1_conv1_weight", "bn1_moving_var"} <= {words[2] for words in looked}
+    monitored = [logged.split() for logged in first if logged.startswith("Batch:")]
+    assert {fields[1] for fields in monitored} == {"1", "5"}
+    assert {"conv0_output", "stage1_unit1_conv1_weight", "bn1_moving_var"} <= {fields[2] for fields in monitored}
     second = run(capfd, f"{line} --num-epochs 2 --load-epoch 1")
     assert "Loaded model m/m_0001.params" in second
     assert "Adjust learning rate to 1.000000e-03 for epoch 1" in second
@@ -410,13 +412,13 @@ def test_a_run_says_and_leaves_what_mxnets_does_and_another_goes_on_with_it(
     weights = from_bytes(Path("m/m-0002.params").read_bytes())
     assert weights["arg:fc1_weight"].shape == (4, 64) and weights["arg:bn_data_gamma"].eq(1).all()
     assert json.loads(Path("m/m-symbol.json").read_text())["heturun"]["num_layers"] == 8
-    assert Path("log/all.log").read_text().splitlines() == [f"INFO:root:{said}" for said in (*first, *second)]
+    assert Path("log/all.log").read_text().splitlines() == [f"INFO:root:{logged}" for logged in (*first, *second)]
     with pytest.raises(SystemExit):
         run(capfd, f"{line} --num-epochs 2 --load-epoch 1 --num-layers 14")
     assert "--num-layers 14: m/m-symbol.json has 8" in capfd.readouterr().err
 
 
-def test_weights_that_cannot_be_written_are_said_at_once_and_at_the_end(
+def test_failed_params_write_warns_at_once_and_raises_at_the_end(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "file").write_text("")
@@ -436,20 +438,20 @@ def test_weights_that_cannot_be_written_are_said_at_once_and_at_the_end(
     assert len(from_bytes((tmp_path / "m-0002.params").read_bytes())) == len(state)
 
 
-def test_reading_can_be_measured_alone(
+def test_test_io_only_measures_data_loading(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(ROOT / "examples" / "mxnet")
     write_records(tmp_path / "train", 48)
     line = "--data-train train.rec --image-shape 3,28,28 --batch-size 8 --disp-batches 2 --data-nthreads 0 --test-io 1"
-    said = run(capfd, line)
-    assert [each.partition("\t")[0] for each in said[1:]] == ["Batch [1]", "Batch [3]", "Batch [5]"]
+    logged = run(capfd, line)
+    assert [each.partition("\t")[0] for each in logged[1:]] == ["Batch [1]", "Batch [3]", "Batch [5]"]
 
 
 @pytest.mark.integration
 @thorough
-def test_a_lone_process_gets_the_servers_that_it_asks_for(tmp_path: Path) -> None:
+def test_dist_sync_without_a_launcher_starts_its_servers(tmp_path: Path) -> None:
     write_records(tmp_path / "train", 48)
     line = "--data-train train.rec --image-shape 3,28,28 --num-layers 8 --num-classes 4 --batch-size 8 --num-epochs 1"
     done = subprocess.run(
@@ -474,7 +476,7 @@ def options(line: str) -> Any:
     return vars(parse(line.split()).arguments())
 
 
-def test_a_flag_may_be_cut_short_and_the_last_one_counts() -> None:
+def test_flags_may_be_abbreviated_and_the_last_value_wins() -> None:
     assert options("--num-ep 3 --batch-size 128 --batch-size 8")["num_epochs"] == 3
     assert options("--num-ep 3 --batch-size 128 --batch-size 8")["batch_size"] == 8
     assert "data_dir" not in options("")

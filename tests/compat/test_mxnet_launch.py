@@ -1,4 +1,4 @@
-"""MXNet's launch.py on heturun: who runs where, what queues are handed, and real jobs."""
+"""MXNet's launch.py on heturun: host assignment, batch scheduler scripts and real jobs."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from tests.helpers.netns import find, two_hosts, why_not
 LAUNCH = (sys.executable, str(ROOT / "examples" / "mxnet" / "launch.py"))
 
 
-def run(*words: str, cwd: Path, **extra: str) -> subprocess.CompletedProcess[str]:
+def run(*argv: str, cwd: Path, **extra: str) -> subprocess.CompletedProcess[str]:
     env = clean_environment(**extra)
-    return subprocess.run([*LAUNCH, *words], cwd=cwd, env=env, capture_output=True, text=True, timeout=100)
+    return subprocess.run([*LAUNCH, *argv], cwd=cwd, env=env, capture_output=True, text=True, timeout=100)
 
 
 # ---------------------------------------------------------------- hosts
 
 
-def test_jobs_take_turns_on_the_hosts_servers_first() -> None:
+def test_servers_then_workers_are_assigned_round_robin() -> None:
     nodes = cluster_of(read_hosts("w0\n\nw1:2222\n"), servers=3, workers=3, processes={"w0": 4})["nodes"]
     assert nodes == [
         {"host": "w0", "servers": 2, "workers": 4, "chief": True},
@@ -44,7 +44,7 @@ def test_jobs_take_turns_on_the_hosts_servers_first() -> None:
         "a 2 all.q@a UNDEFINED\nb 3 all.q@b UNDEFINED\n",  # $PE_HOSTFILE
     ],
 )
-def test_slots_are_filled_evenly_however_they_are_written(text: str) -> None:
+def test_slots_are_filled_evenly_in_every_hostfile_format(text: str) -> None:
     turns = read_hosts(text)
     assert Counter(line.host for line in turns) == {"a": 2, "b": 3}
     for workers in range(1, 11):
@@ -54,7 +54,7 @@ def test_slots_are_filled_evenly_however_they_are_written(text: str) -> None:
         assert len(found) == min(workers, 2), "no host is idle while another has two"
 
 
-def test_a_host_is_a_name_or_an_address() -> None:
+def test_hostfile_accepts_addresses_and_ports_and_rejects_bad_lines() -> None:
     lines = read_hosts("10.0.0.1:22  # the first\nfd00::7\n[fd00::8]:2222")
     assert lines == [HostLine("10.0.0.1", 22), HostLine("fd00::7"), HostLine("fd00::8", 2222)]
     for wrong in ("w0 w1", "w0:ssh", "", "# nobody"):
@@ -62,7 +62,7 @@ def test_a_host_is_a_name_or_an_address() -> None:
             read_hosts(wrong)
 
 
-def test_the_gpus_of_a_worker_are_those_that_the_last_flag_names() -> None:
+def test_gpu_count_comes_from_the_last_gpus_flag() -> None:
     assert count_requested_gpus(["python3", "train.py", "--gpus=0", "--gpus", "0,1,2"]) == 3
     assert count_requested_gpus(["python3", "train.py", "--gpus", ""]) == count_requested_gpus(["python3"]) == 0
 
@@ -80,7 +80,7 @@ def test_the_gpus_of_a_worker_are_those_that_the_last_flag_names() -> None:
         ("-n 2 --launcher yarn train --gpus 0,1", "one GPU"),
     ],
 )
-def test_a_mistake_is_one_line(
+def test_usage_error_is_one_line(
     line: str, complaint: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -89,24 +89,24 @@ def test_a_mistake_is_one_line(
     import launch  # type: ignore[import-not-found]
 
     assert launch.main(line.split()) == 2
-    said = capsys.readouterr().err
-    assert complaint in said and said.count("\n") == 1
+    output = capsys.readouterr().err
+    assert complaint in output and output.count("\n") == 1
 
 
-# ---------------------------------------------------------------- queues
+# ---------------------------------------------------------------- batch schedulers
 
-GIVEN = {  # what a queue tells the script of a job on hosts a and b; tests/integration/test_slurm.py covers Slurm
+HOST_FILES = {  # a scheduler's host file for hosts a and b; tests/integration/test_slurm.py covers Slurm
     "pbs": ("PBS_NODEFILE", "a\nb\n"),
     "sge": ("PE_HOSTFILE", "a 1 all.q@a UNDEFINED\nb 1 all.q@b UNDEFINED\n"),
 }
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("name", GIVEN)
-def test_a_queues_script_starts_the_command_on_the_hosts_that_it_is_given(name: str, tmp_path: Path) -> None:
-    variable, told = GIVEN[name]
-    (tmp_path / "hosts").write_text(told)
-    shows = ["bash", "-c", 'cat "$2"; shift 2; echo "# $PWD: $*"', "launch.py"]  # in the place of launch.py
+@pytest.mark.parametrize("name", HOST_FILES)
+def test_batch_script_runs_the_command_on_the_allocated_hosts(name: str, tmp_path: Path) -> None:
+    variable, received = HOST_FILES[name]
+    (tmp_path / "hosts").write_text(received)
+    shows = ["bash", "-c", 'cat "$2"; shift 2; echo "# $PWD: $*"', "launch.py"]  # stands in for launch.py
     text = script(BATCH_SCHEDULERS[name], ["train", "it's", "$HOME"], launcher=shows, hosts=2, folder=str(tmp_path))
     env = {**os.environ, variable: str(tmp_path / "hosts")}
     done = subprocess.run(["bash", "-s"], input=text, env=env, capture_output=True, text=True, timeout=60)
@@ -115,9 +115,9 @@ def test_a_queues_script_starts_the_command_on_the_hosts_that_it_is_given(name: 
 
 
 @pytest.mark.integration
-def test_containers_of_yarn_meet_at_a_file_and_end_as_their_command_does(tmp_path: Path) -> None:
-    says = 'echo "$RANK of $WORLD_SIZE at $MASTER_ADDR:$MASTER_PORT ${#HETURUN_KEY}"; exit $((RANK * 3))'
-    text = script(BATCH_SCHEDULERS["yarn"], ["bash", "-c", says], launcher=[], hosts=2, folder=str(tmp_path))
+def test_yarn_containers_rendezvous_by_file_and_keep_the_exit_status(tmp_path: Path) -> None:
+    echo = 'echo "$RANK of $WORLD_SIZE at $MASTER_ADDR:$MASTER_PORT ${#HETURUN_KEY}"; exit $((RANK * 3))'
+    text = script(BATCH_SCHEDULERS["yarn"], ["bash", "-c", echo], launcher=[], hosts=2, folder=str(tmp_path))
     (tmp_path / "job.sh").write_text(text)
     started = [
         subprocess.Popen(
@@ -128,12 +128,12 @@ def test_containers_of_yarn_meet_at_a_file_and_end_as_their_command_does(tmp_pat
         )
         for number in (2, 1)
     ]
-    said = [process.communicate(timeout=60)[0].split() for process in started]
-    assert [words[0] for words in said] == ["1", "0"] and said[0][1:] == said[1][1:]
-    assert said[0][-2].endswith(":20042") and said[0][-1] == "64", "a key of 32 bytes"
+    output = [process.communicate(timeout=60)[0].split() for process in started]
+    assert [argv[0] for argv in output] == ["1", "0"] and output[0][1:] == output[1][1:]
+    assert output[0][-2].endswith(":20042") and output[0][-1] == "64", "a key of 32 bytes"
     assert [process.returncode for process in started] == [3, 0]
-    (met,) = tmp_path.glob(".heturun*")
-    assert met.stat().st_mode & 0o077 == 0, "the key is nobody else's affair"
+    (rendezvous_file,) = tmp_path.glob(".heturun*")
+    assert rendezvous_file.stat().st_mode & 0o077 == 0, "the key is nobody else's affair"
 
 
 STAND_IN = """#!/bin/bash
@@ -145,7 +145,7 @@ exit 3
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", ["pbs", "yarn"])
-def test_a_queue_is_handed_the_script_with_the_users_options(
+def test_submission_passes_the_script_and_the_queue_options(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program = tmp_path / BATCH_SCHEDULERS[name].program
@@ -159,27 +159,27 @@ def test_a_queue_is_handed_the_script_with_the_users_options(
     monkeypatch.syspath_prepend(ROOT / "examples" / "mxnet")
     import launch
 
-    words = ["-n", "3", "--launcher", name, "--queue-options", "-q 'my own'", "python3", "train.py", "-n", "9"]
-    assert launch.main(words) == 3, "the program's own status"
-    file, own = f"heturun-{name}.sh", ["-q", "my own"]
-    told = Path(f"{program}.told").read_text().splitlines()
-    assert [BATCH_SCHEDULERS[name].program, *told] == submission(
-        BATCH_SCHEDULERS[name], options=own, file=file, hosts=3, jar=str(jar)
+    argv = ["-n", "3", "--launcher", name, "--queue-options", "-q 'my own'", "python3", "train.py", "-n", "9"]
+    assert launch.main(argv) == 3, "the program's own status"
+    file, user_options = f"heturun-{name}.sh", ["-q", "my own"]
+    received = Path(f"{program}.told").read_text().splitlines()
+    assert [BATCH_SCHEDULERS[name].program, *received] == submission(
+        BATCH_SCHEDULERS[name], options=user_options, file=file, hosts=3, jar=str(jar)
     )
-    assert told[-1] == file and (CLIENT in told) == (name == "yarn")
+    assert received[-1] == file and (CLIENT in received) == (name == "yarn")
     assert "python3 train.py -n 9\n" in Path(file).read_text()
     assert (f"export PATH={os.path.dirname(sys.executable)}:" in Path(file).read_text()) == (name == "yarn")
 
 
-def test_yarn_is_asked_for_time_and_memory_unless_the_user_does() -> None:
-    words = submission(BATCH_SCHEDULERS["yarn"], options=["--container_memory", "9000"], file="job.sh", hosts=2)
-    assert words[words.index("-timeout") + 1] == "2147483647", "Hadoop's client reads a 32-bit number of milliseconds"
-    assert "-container_memory" not in words, "Hadoop's client takes the first of two values"
+def test_yarn_gets_a_default_timeout_and_the_users_memory_option() -> None:
+    argv = submission(BATCH_SCHEDULERS["yarn"], options=["--container_memory", "9000"], file="job.sh", hosts=2)
+    assert argv[argv.index("-timeout") + 1] == "2147483647", "Hadoop's client reads a 32-bit number of milliseconds"
+    assert "-container_memory" not in argv, "Hadoop's client takes the first of two values"
 
 
 @pytest.mark.integration
 @thorough
-def test_a_real_grid_engine_runs_the_workers_in_whichever_parallel_environment_it_has(tmp_path: Path) -> None:
+def test_job_runs_on_a_real_grid_engine(tmp_path: Path) -> None:
     root = Path(os.environ.get("HETURUN_TEST_GRID_ENGINE", "/"))
     if not (root / "usr/lib/gridengine/sge_qmaster").exists() or why_not():
         pytest.skip(why_not() or "no Grid Engine; tests/helpers/grid_engine.sh says how to get one")
@@ -208,7 +208,7 @@ sys.exit(7) if os.environ["RANK"] == "1" else time.sleep(600)
 
 @pytest.mark.integration
 @pytest.mark.skipif(find("rsync") is None, reason="no `rsync` on this machine (apt-get install rsync)")
-def test_the_folder_comes_to_both_hosts_and_a_worker_that_fails_ends_all(tmp_path: Path) -> None:
+def test_directory_is_synced_to_both_hosts_and_a_failed_worker_ends_the_job(tmp_path: Path) -> None:
     here, there = tmp_path / "here", tmp_path / "here" / "of mine" / "there"
     here.mkdir()
     (here / "worker.py").write_text(WORKER)
@@ -229,14 +229,16 @@ def test_the_folder_comes_to_both_hosts_and_a_worker_that_fails_ends_all(tmp_pat
         output, _ = job.communicate(timeout=100)
         assert net.wait_until_empty(within_s=5.0) == {}
     assert job.returncode == 7, output
-    said = {line.partition(" ")[0]: line.partition("I am on ")[2] for line in output.splitlines() if "I am on" in line}
-    assert said == {"[w0/0/0]": f"w0 in {there}", "[w1/0/1]": f"w1 in {there}"}
+    output = {
+        line.partition(" ")[0]: line.partition("I am on ")[2] for line in output.splitlines() if "I am on" in line
+    }
+    assert seen == {"[w0/0/0]": f"w0 in {there}", "[w1/0/1]": f"w1 in {there}"}
     assert not (there / "of mine" / "there").exists(), "a folder is not copied into itself"
 
 
 @pytest.mark.integration
 @thorough
-def test_workers_start_here_without_any_host(tmp_path: Path) -> None:
+def test_mpi_launcher_runs_locally_without_a_hostfile(tmp_path: Path) -> None:
     done = run("-n", "2", "--launcher", "mpi", "bash", "-c", "echo $RANK of $WORLD_SIZE -n $0", "5", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert sorted(line.partition("] ")[2] for line in done.stdout.splitlines()) == ["0 of 2 -n 5", "1 of 2 -n 5"]

@@ -1,4 +1,4 @@
-"""MXNet's measure.py on heturun: its sizes, its lines, and sums that are right whoever makes them."""
+"""MXNet's measure.py on heturun: array sizes, log format, and correct sums with every kvstore."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from tests.helpers.heturun_jobs import ROOT, clean_environment
 pytestmark = pytest.mark.forkable
 
 
-def test_the_gradients_are_as_many_and_as_large_as_those_of_mxnet() -> None:
+def test_array_count_and_size_match_mxnet() -> None:
     shapes = shapes_of(make_model("mxnet-resnet200", num_classes=1000, image_size=224))
     assert len(shapes) == 205
     assert f"{sum(shape.numel() for shape in shapes.values()) * 4 / 1e6:f}" == "257.991328"
 
 
-def test_lines_are_those_of_mxnet_and_the_first_exchange_warms_up() -> None:
+def test_lines_match_mxnet_and_skip_the_warmup_iteration() -> None:
     measured = [Measurement(number, seconds, 0.25) for number, seconds in enumerate((9.0, 0.1, 0.3, 0.2, 0.2, 5.0))]
 
     def rate(seconds: float) -> float:
@@ -42,12 +42,12 @@ def test_lines_are_those_of_mxnet_and_the_first_exchange_warms_up() -> None:
     ]
 
 
-def test_a_process_alone_sends_only_to_servers() -> None:
+def test_single_process_has_bandwidth_only_with_servers() -> None:
     assert gigabytes_per_s(1000, 1.0, processes=1, served=False) == 0
     assert gigabytes_per_s(1000, 1.0, processes=1, served=True) == 2
 
 
-def test_the_error_is_relative_to_what_is_right() -> None:
+def test_error_is_relative_to_the_exact_sum() -> None:
     exact = random_arrays([torch.Size([3, 4]), torch.Size([5])], 0)
     assert relative_error(exact, exact) == 0
     assert relative_error([array * 0.75 for array in exact], exact) == pytest.approx(0.25)
@@ -63,7 +63,7 @@ def test_the_error_is_relative_to_what_is_right() -> None:
         pytest.param("device --gc-type 2bit", False, marks=thorough),
     ],
 )
-def test_three_processes_add_up_alike(store: str, right: bool) -> None:
+def test_sum_over_three_processes_is_exact_unless_compressed(store: str, right: bool) -> None:
     small = "--num-layers 8 --image-shape 3,28,28 --num-classes 10 --num-batches 4 --disp-batches 2 --gpus 0,1,2"
     done = subprocess.run(
         [sys.executable, str(ROOT / "examples" / "mxnet" / "measure.py"), *small.split(), "--kv-store", *store.split()],

@@ -1,4 +1,4 @@
-"""MXNet's own files: its graph is kept, its googlenet computes the same here, and what cannot load is refused."""
+"""Files written by MXNet: symbol files are kept, GoogLeNet's outputs match, and unloadable weights are rejected."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ STATE = {"model.fc.weight": torch.ones(2, 2)}
 IMAGES, LABELS = torch.randn(2, 3, 64, 64, generator=torch.Generator().manual_seed(0)), torch.tensor([0, 2])
 
 
-def save_epoch(folder, *words, first_epoch=0):
-    asked = parse(["--model-prefix", str(folder / "net"), *words])
-    ParamsFiles(asked, first_epoch=first_epoch, say=print).keep(1, STATE)
-    return asked
+def save_epoch(folder, *flags, first_epoch=0):
+    options = parse(["--model-prefix", str(folder / "net"), *flags])
+    ParamsFiles(options, first_epoch=first_epoch, say=print).keep(1, STATE)
+    return options
 
 
 @pytest.mark.parametrize("content", [GRAPH, "no JSON"])
 @pytest.mark.parametrize("first_epoch", [0, 1])
-def test_a_symbol_file_that_is_not_ours_is_left_alone(tmp_path, first_epoch, content):
+def test_foreign_symbol_file_is_not_overwritten(tmp_path, first_epoch, content):
     (tmp_path / "net-symbol.json").write_text(content)
     save_epoch(tmp_path, first_epoch=first_epoch)
     assert (tmp_path / "net-symbol.json").read_text() == content
@@ -57,7 +57,7 @@ def test_a_fresh_run_replaces_our_description_of_another_network(tmp_path):
 
 @pytest.mark.parametrize("partial", [False, True])
 @pytest.mark.parametrize("name", ["mxnet-inception-v3", "mxnet-mobilenetv2"])
-def test_mxnet_s_weights_of_networks_with_torchvision_s_layers_are_refused(tmp_path, name, partial):
+def test_mxnet_weights_are_rejected_for_networks_with_torchvision_layers(tmp_path, name, partial):
     (tmp_path / "w.params").write_bytes(to_bytes({"arg:conv_conv2d_weight": torch.ones(32, 3, 3, 3)}))
     with pytest.raises(UserError, match=rf"^--init \S+ weights trained by MXNet cannot be loaded into {name}, .*$"):
         check_initial_weights(make_model(name), open_source(tmp_path / "w.params"), partial=partial)
@@ -111,7 +111,7 @@ def pooling_of(path, **values):
     return with_trained_pooling(settings(path.parent, init=str(path), **values), task(), None, print)[0].pooling
 
 
-def test_params_keep_the_pooling_that_the_file_beside_them_tells(tmp_path):
+def test_params_use_the_pooling_recorded_in_their_symbol_file(tmp_path):
     symbol, first = tmp_path / "net-symbol.json", tmp_path / "net-0001.params"
     save_epoch(tmp_path, "--network", "googlenet")
     assert pooling_of(first) is None
@@ -124,7 +124,7 @@ def test_params_keep_the_pooling_that_the_file_beside_them_tells(tmp_path):
 
 
 @pytest.mark.parametrize(("metadata", "pooling"), [({"format": "pt"}, "ceil"), (None, None)])
-def test_an_export_that_does_not_tell_its_pooling_is_of_release_1cac1df(tmp_path, metadata, pooling):
+def test_legacy_export_without_pooling_metadata_uses_ceil_pooling(tmp_path, metadata, pooling):
     save_file(STATE, tmp_path / "w", metadata=metadata)
     assert pooling_of(tmp_path / "w") == pooling
 

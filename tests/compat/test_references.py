@@ -1,4 +1,4 @@
-"""The commands of other systems: a run of them is true and goes on where it was, and one of each system works."""
+"""The README commands of other systems (examples/references): their runner, and the commands themselves."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ pytestmark = pytest.mark.forkable
 SYSTEMS = {reference.system for reference in REFERENCES}
 
 
-def made_up(command: str, *says: str) -> Reference:
-    return Reference("tests/made-up", command, "", says)
+def fake_reference(command: str, *patterns: str) -> Reference:
+    return Reference("tests/made-up", command, "", patterns)
 
 
 def test_every_system_has_one_command_that_is_always_tested() -> None:
@@ -33,7 +33,7 @@ def test_every_system_has_one_command_that_is_always_tested() -> None:
     assert all("$SHORT" in each.command for each in REFERENCES if each.short)
 
 
-def test_commands_name_scripts_that_are_there() -> None:
+def test_commands_refer_to_existing_scripts() -> None:
     named = {found for each in REFERENCES for found in re.findall(r"\$\{?(\w+)\}?/([\w/]+\.(?:py|sh|yml))", each.line)}
     assert len(named) > 8
     for variable, path in named:
@@ -50,16 +50,19 @@ def test_commands_name_scripts_that_are_there() -> None:
         (None, 1, "Epoch 7", "had not ended after 9 s"),
     ],
 )
-def test_a_command_went_well_if_it_ended_well_and_said_what_it_should(
+def test_command_passes_only_with_a_clean_exit_and_the_expected_output(
     status: int | None, left: int, said: str, expected: str | None
 ) -> None:
-    assert complaint(made_up("", r"Epoch ."), Outcome(status, left, said, 9.0)) == expected
+    assert complaint(fake_reference("", r"Epoch ."), Outcome(status, left, said, 9.0)) == expected
 
 
-def test_a_run_goes_on_with_what_has_not_gone_well(
+def test_rerun_skips_commands_that_already_passed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    good, bad = made_up("echo $DATA | tee log"), made_up('test -e "$DATA/there" | cat')._replace(name="tests/other")
+    good, bad = (
+        fake_reference("echo $DATA | tee log"),
+        fake_reference('test -e "$DATA/there" | cat')._replace(name="tests/other"),
+    )
     monkeypatch.setattr(run_references, "REFERENCES", (good, bad))
     data = tmp_path / "data"
     data.mkdir()
@@ -80,13 +83,13 @@ def test_a_run_goes_on_with_what_has_not_gone_well(
 
 
 @pytest.mark.integration
-def test_nothing_of_a_command_outlives_its_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timeouts_and_leftover_processes_are_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_references, "EXIT_TIMEOUT_S", 0.5)
     outcome = run_references.run(
-        made_up("setsid sleep 100 & trap '' TERM; while :; do sleep 1; done"), tmp_path, tmp_path, 1
+        fake_reference("setsid sleep 100 & trap '' TERM; while :; do sleep 1; done"), tmp_path, tmp_path, 1
     )
     assert outcome.status is None and outcome.left, "bash did not listen, and was killed"
-    outcome = run_references.run(made_up("setsid sleep 100 & exit 0"), tmp_path, tmp_path / "next", 60)
+    outcome = run_references.run(fake_reference("setsid sleep 100 & exit 0"), tmp_path, tmp_path / "next", 60)
     assert (outcome.status, outcome.left) == (0, 1)
 
 
@@ -102,8 +105,6 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
     "reference",
     [pytest.param(each, id=each.name, marks=() if each.always else thorough) for each in REFERENCES],
 )
-def test_a_command_of_another_system_runs_as_its_readme_has_it(
-    reference: Reference, data: Path, tmp_path: Path
-) -> None:
+def test_readme_command_of_another_system_runs(reference: Reference, data: Path, tmp_path: Path) -> None:
     outcome = run_references.run(reference, data, tmp_path, 280)
     assert complaint(reference, outcome) is None, outcome.output[-5000:]

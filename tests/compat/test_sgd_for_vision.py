@@ -1,4 +1,4 @@
-"""Local SGD's own scripts on our engine: its flags, who is started where, what is printed, and real runs."""
+"""The local SGD vision scripts on heturun: flag translation, process launch, log format and real runs."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from tests.unit.datasets.test_images import with_cifar10
 pytestmark = pytest.mark.forkable
 
 SCRIPTS = ROOT / "examples" / "local_sgd"
-README = (  # of theirs, word for word
+README = (  # verbatim from their README
     "--dist-url tcp://127.0.0.1:23451 --dist-backend nccl --multiprocessing-distributed --world-size 1 --rank 0 "
     "--epochs 2 --local-sgd --local-steps 4 --initial_steps 100 --initial_step_method single_process"
 )
-MEETING = "--dist-url tcp://there:80"
-EXAMPLES = {  # flag -> a value unlike the usual one, and what has to stand before it for it to matter
+DIST_URL = "--dist-url tcp://there:80"
+EXAMPLES = {  # flag -> a non-default value, and the flags that it needs to have an effect
     "arch": ("vgg16", ""),
     "pretrained": ("", ""),
     "workers": ("16", ""),
@@ -49,29 +49,29 @@ EXAMPLES = {  # flag -> a value unlike the usual one, and what has to stand befo
     "initial_step_method": ("multiple_processes", "--local-sgd"),
     "multiprocessing_distributed": ("", ""),
     "nprocs": ("3", ""),
-    "world_size": ("3", f"--rank 0 {MEETING}"),
-    "rank": ("1", f"--world-size 3 --rank 0 {MEETING}"),
+    "world_size": ("3", f"--rank 0 {DIST_URL}"),
+    "rank": ("1", f"--world-size 3 --rank 0 {DIST_URL}"),
     "gpu": ("1", ""),
     "dist_url": ("tcp://there:80", ""),
     "dist_backend": ("gloo", ""),
 }
 
 
-def asked(line: str, script: str = "imagenet.py") -> dict[str, Any]:
+def parsed(line: str, script: str = "imagenet.py") -> dict[str, Any]:
     return parse(["data", *line.split()], script=script)
 
 
 def start(line: str, script: str = "imagenet.py", *, gpus: int = 4, **environment: str) -> LaunchPlan:
-    return plan_launch(asked(line, script), gpus=gpus, environment=environment)
+    return plan_launch(parsed(line, script), gpus=gpus, environment=environment)
 
 
 def job(line: str, script: str = "imagenet.py") -> ZooJob:
-    return translate(asked(line, script), processes=4, cores=64, networks="networks.py")
+    return translate(parsed(line, script), processes=4, cores=64, networks="networks.py")
 
 
 @pytest.mark.parametrize("flag", FLAGS)
 def test_no_flag_is_silently_ignored(flag: str) -> None:
-    """In either spelling it starts others, or makes another job, or something is said of it, or it is refused."""
+    """In each spelling, a flag changes the launch plan or the job, adds a remark, or is rejected."""
 
     def whole(line: str) -> tuple[LaunchPlan, ZooJob]:
         return start(line, gpus=0), job(line)
@@ -85,20 +85,20 @@ def test_no_flag_is_silently_ignored(flag: str) -> None:
             assert str(error).startswith(f"{FLAGS[flag].long} {value}: ") and ";" in str(error), error
 
 
-def test_the_command_of_the_readme_is_local_sgd_and_without_its_flag_all_reduce() -> None:
+def test_readme_command_uses_local_sgd_and_all_reduce_without_the_flag() -> None:
     made, plain = job(README).settings, job(README.replace("--local-sgd", "")).settings
     assert (made.synchroniser, made.local_steps, made.initial_steps) == ("local_sgd", 4, 100)
     assert (made.batch_size, made.learning_rate, made.weight_decay, made.pipeline) == (64, 0.1, 1e-4, "dp")
     assert plain.synchroniser == "allreduce" and made.model == plain.model == "networks.py:resnet18"
 
 
-def test_cifar_py_is_always_local_sgd_and_has_defaults_of_its_own() -> None:
+def test_cifar_py_always_uses_local_sgd_with_its_own_defaults() -> None:
     made = job("", "cifar.py").settings
     assert (made.synchroniser, made.local_steps, made.model) == ("local_sgd", 16, "networks.py:small")
     assert "arch" not in CIFAR_FLAGS and job("--local-sgd").settings.local_steps == 8
 
 
-def test_the_rate_falls_every_thirty_epochs() -> None:
+def test_learning_rate_decays_every_thirty_epochs() -> None:
     assert job("--epochs 90").settings.lr_milestones == (30, 60)
     assert job("--epochs 2").settings.lr_milestones == (30,)
 
@@ -112,13 +112,13 @@ def test_the_rate_falls_every_thirty_epochs() -> None:
         ("--print-freq 0", "--print-freq 0: "),
     ],
 )
-def test_what_cannot_be_is_refused_in_the_words_of_the_script(line: str, expected: str) -> None:
+def test_invalid_options_are_rejected_with_the_script_flag_names(line: str, expected: str) -> None:
     with pytest.raises(UserError) as caught:
         job(line)
     assert str(caught.value).startswith(expected)
 
 
-def test_nodes_share_out_the_numbers_of_their_processes() -> None:
+def test_nodes_get_consecutive_ranks() -> None:
     line = "--multiprocessing-distributed --dist-url tcp://w0:23451 --world-size 2"
     first, second = (start(f"{line} --rank {node}") for node in (0, 1))
     numbers = [int(node.variables(n)["RANK"]) for node in (first, second) for n in range(node.here)]
@@ -126,14 +126,14 @@ def test_nodes_share_out_the_numbers_of_their_processes() -> None:
     assert second.variables(1).items() >= {"LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "4", "MASTER_ADDR": "w0"}.items()
 
 
-def test_a_command_starts_a_process_for_every_gpu_or_is_one_process_itself() -> None:
+def test_launch_plan_has_one_process_per_gpu_or_a_single_process() -> None:
     assert start("--multiprocessing-distributed") == start("") == LaunchPlan(0, 4, 4)
     assert start("", gpus=0).here == 1 and start("--local-sgd", gpus=0).here == 2 == start("", "cifar.py", gpus=0).here
     assert start("--gpu 2").variables(0)["CUDA_VISIBLE_DEVICES"] == "2" and start("--gpu 2").size == 1
     one = start("--world-size 3 --rank 1 --dist-url tcp://w0:80")
     assert (one.first, one.here, one.size) == (1, 1, 3) and "LOCAL_RANK" not in one.variables(0)
-    told = start("--dist-url env://", WORLD_SIZE="3", RANK="2", MASTER_ADDR="w0", MASTER_PORT="80")
-    assert told == one._replace(first=2)
+    from_environment = start("--dist-url env://", WORLD_SIZE="3", RANK="2", MASTER_ADDR="w0", MASTER_PORT="80")
+    assert from_environment == one._replace(first=2)
 
 
 @pytest.mark.parametrize(
@@ -145,18 +145,19 @@ def test_a_command_starts_a_process_for_every_gpu_or_is_one_process_itself() -> 
         ("--dist-url file:///x", "--dist-url file:///x: expected tcp://HOST:PORT"),
     ],
 )
-def test_nodes_that_cannot_meet_are_told_why(line: str, expected: str) -> None:
+def test_invalid_rendezvous_options_are_rejected(line: str, expected: str) -> None:
     with pytest.raises(UserError) as caught:
         start(line)
     assert str(caught.value).startswith(expected)
 
 
-def heard(wording: log_format.LogFormat, *, rank: int = 0) -> list[str]:
-    """What is said of an epoch of 196 batches."""
-    said: list[str] = []
-    script = log_format.VisionLogger(rank, wording, batches=196, say=said.append)
+def epoch_log(line_format: log_format.LogFormat, *, rank: int = 0) -> list[str]:
+    """Return the log of an epoch of 196 batches."""
+    output: list[str] = []
+    script = log_format.VisionLogger(rank, line_format, batches=196, say=output.append)
     window = {"epoch": 0, "bubble": 0.25, "acc5": 0.5}
-    early, late = {**window, "samples": 40}, {**window, "samples": 120}  # some were heard of only then
+    # some samples are only reported in the second window
+    early, late = {**window, "samples": 40}, {**window, "samples": 120}
     for event, values in (
         ("settings", {"batches": 0}),
         ("window", {**early, "batch": 10, "update": 10, "step_s": 0.018, "loss": 2.0, "acc": 0.125}),
@@ -166,11 +167,11 @@ def heard(wording: log_format.LogFormat, *, rank: int = 0) -> list[str]:
     ):
         script.write(event, values)
     script.close()
-    return said
+    return output
 
 
-def test_cifar_py_says_its_lines() -> None:
-    assert heard(log_format.CIFAR_FORMAT)[1:] == [
+def test_cifar_py_log_format() -> None:
+    assert epoch_log(log_format.CIFAR_FORMAT)[1:] == [
         "Epoch: [0][ 20/196]\tTraining Time  0.012 ( 0.015)\tData Time  0.003 ( 0.004)"
         "\tLoss 1.0000e+00 (1.2500e+00)\tAcc@1   0.00 (  3.12)\tAcc@5  50.00 ( 50.00)",
         "GPU 0, epoch 0, Average training time 10.000ms",
@@ -178,16 +179,16 @@ def test_cifar_py_says_its_lines() -> None:
         "Final Statistics. GPU 0, avg training time: 10.000ms per iteration",
         "Best top1 accuracy tensor([10.0000]), Best top5 accuracy tensor([50.0000])",
     ]
-    assert [line[:5] for line in heard(log_format.CIFAR_FORMAT, rank=1)] == ["GPU 1", "Final"]
+    assert [line[:5] for line in epoch_log(log_format.CIFAR_FORMAT, rank=1)] == ["GPU 1", "Final"]
 
 
-def test_imagenet_py_says_its_lines() -> None:
-    first, _, tested = heard(log_format.IMAGENET_FORMAT)
+def test_imagenet_py_log_format() -> None:
+    first, _, tested = epoch_log(log_format.IMAGENET_FORMAT)
     assert first.startswith("Epoch: [0][ 10/196]\tTime  0.018 ( 0.018)\tData  0.004 ( 0.004)\tLoss 2.0000e+00 (")
-    assert tested == " * Acc@1 10.000 Acc@5 50.000" and heard(log_format.IMAGENET_FORMAT, rank=1) == []
+    assert tested == " * Acc@1 10.000 Acc@5 50.000" and epoch_log(log_format.IMAGENET_FORMAT, rank=1) == []
 
 
-def test_networks_are_the_small_one_and_all_of_torchvisions() -> None:
+def test_networks_include_the_small_cnn_and_torchvision_models() -> None:
     small = build_whole(make_model(f"{SCRIPTS / 'networks.py'}:small", num_classes=10), 0)
     assert [tuple(p.shape) for p in small.parameters() if p.dim() > 1] == [
         (6, 3, 5, 5), (16, 6, 5, 5), (120, 400), (84, 120), (10, 84)
@@ -198,8 +199,8 @@ def test_networks_are_the_small_one_and_all_of_torchvisions() -> None:
     assert other(torch.zeros(2, 3, 64, 64, device="meta")).shape == (2, 1000), "scores are for ImageNet's classes"
 
 
-def test_the_sample_of_the_readme_trains(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As it is written there, for one process and on the CPU."""
+def test_readme_code_sample_trains(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs the README's code unchanged, with one process on the CPU."""
     monkeypatch.syspath_prepend(SCRIPTS)
     get_distributed_optimizer = importlib.import_module("distributed_optimization").get_distributed_optimizer
     model, images, target = nn.Linear(4, 2), torch.randn(16, 4), torch.arange(16) % 2
@@ -222,7 +223,7 @@ def run(script: Any, line: str) -> None:
     script.main(["data", "--nprocs", "1", "-j", "0", "-b", "20", *line.split()], script="cifar.py")
 
 
-def test_a_run_of_cifar_py_leaves_what_can_be_tested(
+def test_cifar_py_writes_a_best_checkpoint_that_can_be_evaluated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     with_cifar10(tmp_path / "data")  # 60 images to train on, 12 to test on
@@ -230,10 +231,10 @@ def test_a_run_of_cifar_py_leaves_what_can_be_tested(
     monkeypatch.syspath_prepend(SCRIPTS)
     script = importlib.import_module("vision")
     run(script, "--epochs 2 -p 2")
-    said = capfd.readouterr().out
-    assert "Local-steps = 16, #GPU = 1, #Epochs = 2" in said and "Epoch: [1][2/3]\tTraining Time" in said
-    assert "TRAIN loss" not in said and "Speed:" not in said, "nothing is said twice"
-    best = re.findall(r"^Best top1 accuracy tensor\(\[(\S+)\]\)", said, re.MULTILINE)
+    output = capfd.readouterr().out
+    assert "Local-steps = 16, #GPU = 1, #Epochs = 2" in output and "Epoch: [1][2/3]\tTraining Time" in output
+    assert "TRAIN loss" not in output and "Speed:" not in output, "nothing is said twice"
+    best = re.findall(r"^Best top1 accuracy tensor\(\[(\S+)\]\)", output, re.MULTILINE)
     run(script, "--resume model_best.pth.tar --evaluate -b 7")  # whatever it was trained with
     tested = re.findall(r"^\*Acc@1 (\S+) Acc@5", capfd.readouterr().out, re.MULTILINE)
     assert len(tested) == 1 and float(tested[0]) == pytest.approx(float(best[0]), abs=0.01)

@@ -22,13 +22,13 @@ from tests.simulated_gpu import Machine
 from tests.simulated_gpu.jobs import arguments, read_events
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
-CUT = ("--partition", "3,2")
+PARTITION = ("--partition", "3,2")
 NORMALISE = Normalise((0.4, 0.5, 0.6), (0.2, 0.3, 0.4))
 
 
 @pytest.fixture(scope="module")
 def cpu_losses(tmp_path_factory):
-    return simulated_gpu.train(tmp_path_factory.mktemp("cpu"), "2x1", *CUT, devices="cpu").check().losses
+    return simulated_gpu.train(tmp_path_factory.mktemp("cpu"), "2x1", *PARTITION, devices="cpu").check().losses
 
 
 @pytest.mark.parametrize(
@@ -39,8 +39,8 @@ def cpu_losses(tmp_path_factory):
         (2, (), "2x1 runs on CPUs, although", False),
     ],
 )
-def test_a_shape_trains_on_the_device_that_the_first_line_names(tmp_path, cpu_losses, gpus, flags, line, uses_gpu):
-    job = simulated_gpu.train(tmp_path, "2x1", *CUT, *flags, devices=None, machine=Machine(gpus=gpus)).check()
+def test_job_trains_on_the_device_that_its_first_line_reports(tmp_path, cpu_losses, gpus, flags, line, uses_gpu):
+    job = simulated_gpu.train(tmp_path, "2x1", *PARTITION, *flags, devices=None, machine=Machine(gpus=gpus)).check()
     assert job.output.startswith(f"[0] {line}") and job.output.count("--device") == 1, job.output
     assert [bool(rank.pcie) for rank in job.ranks] == [uses_gpu] * 2
     assert difference(job.losses, cpu_losses) <= 1e-5
@@ -53,8 +53,8 @@ def test_device_cpu_runs_a_gpu_layout_of_bert_on_cpus(tmp_path):
 
 @thorough
 @pytest.mark.parametrize("launcher", ["local", "threads"])
-def test_heturun_runs_a_shape_on_gpus(tmp_path, cpu_losses, launcher):
-    flags = (*CUT, "--device", "auto")
+def test_heturun_runs_device_auto_on_gpus(tmp_path, cpu_losses, launcher):
+    flags = (*PARTITION, "--device", "auto")
     job = simulated_gpu.train_with_heturun(tmp_path, "2x1", *flags, devices=None, launcher=("--launcher", launcher))
     assert job.check().output.count("--device auto: 2 worker(s) on 2 GPU(s)") == 1
     assert all(rank.pcie for rank in job.ranks) and difference(job.losses, cpu_losses) <= 1e-5
@@ -77,7 +77,7 @@ def test_a_gpu_without_kernels_ends_the_script_with_one_line(tmp_path):
 
 @thorough
 def test_an_elastic_job_reads_every_sample_once_with_the_most_loader_processes(tmp_path):
-    flags = (*CUT, "--device", "cuda", "--preduce", "--workers", str(MAX_ELASTIC_WORKERS), "--batch-size", "2")
+    flags = (*PARTITION, "--device", "cuda", "--preduce", "--workers", str(MAX_ELASTIC_WORKERS), "--batch-size", "2")
     job = simulated_gpu.train(tmp_path, "2x2", *flags, "--validate-every", "0", devices=None)
     assert problem_of([job]) is None, job.output
 

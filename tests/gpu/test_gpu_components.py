@@ -59,7 +59,7 @@ def _train_rnn(kind, device, batches):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("kind", [nn.LSTM, nn.GRU])
-def test_an_rnn_gets_the_updates_of_the_cpu_across_weight_versions(kind):
+def test_rnn_updates_match_the_cpu_across_weight_versions(kind):
     early, expected = (_train_rnn(kind, torch.device("cpu"), batches) for batches in (2, 6))
     torch.testing.assert_close(simulated_gpu.run(_train_rnn, kind, GPU, 6), expected, rtol=0, atol=1e-6)
     assert all((early[name] - expected[name]).abs().max() > 1e-4 for name in expected if "weight" in name)
@@ -140,7 +140,7 @@ def _errors_behind_a_hanging_kernel():
 
 
 @pytest.mark.integration
-def test_waits_for_a_hanging_gpu_end_and_say_who_waited():
+def test_waits_for_a_hanging_gpu_time_out_and_name_the_stage():
     errors = simulated_gpu.run(_errors_behind_a_hanging_kernel)
     assert all(error.startswith("stage 0 of pipeline 3 waited 0.05 s for its GPU") for error in errors.values())
     assert "activation 7 for worker 1" in errors["staged"]

@@ -1,4 +1,4 @@
-"""Whole training jobs on the simulated GPU: they end, break none of CUDA's rules and have the losses of the CPU."""
+"""Whole training jobs on the simulated GPU: they finish, break none of CUDA's rules and match the CPU's losses."""
 
 import sys
 from functools import partial
@@ -15,7 +15,7 @@ from tests.simulated_gpu import Machine
 from tests.simulated_gpu.jobs import arguments, read_result, run_command, wrap_script
 
 pytestmark = pytest.mark.xdist_group("simulated_gpu")  # one fork server, and CPU runs are shared
-CUT = ("--partition", "3,2")
+PARTITION = ("--partition", "3,2")
 MACHINE = Machine(serial_nccl=True)
 
 
@@ -42,7 +42,7 @@ def test_a_job_on_gpus_has_the_losses_of_the_cpu(job, tmp_path, cpu_runs):
 
 def per_update(tmp_path, *flags):
     """The host waits and PCIe bytes of one more update on the same samples, over the four ranks of a 2x2 job."""
-    quiet = (*CUT, "--disp-batches", "1000", "--validate-every", "0", *flags)
+    quiet = (*PARTITION, "--disp-batches", "1000", "--validate-every", "0", *flags)
     short, long = (
         simulated_gpu.train(tmp_path / size, "2x2", *quiet, "--batch-size", size, machine=MACHINE).check()
         for size in ("8", "4")  # 4 and 8 updates
@@ -68,14 +68,16 @@ def test_an_update_stays_within_its_budget_of_host_waits_and_pcie_bytes(tmp_path
 
 @pytest.fixture(scope="module")
 def cpu_losses(tmp_path_factory):
-    return simulated_gpu.train(tmp_path_factory.mktemp("cpu"), "2x1", *CUT, devices="cpu").check().losses
+    return simulated_gpu.train(tmp_path_factory.mktemp("cpu"), "2x1", *PARTITION, devices="cpu").check().losses
 
 
 @pytest.mark.integration
 @thorough
 @pytest.mark.parametrize("launcher, flags", [("mpi", ("--backend", "mpi")), ("threads", ())])
 def test_other_launchers_carry_device_tensors_between_stages(tmp_path, launcher, flags, cpu_losses):
-    job = simulated_gpu.train_with_heturun(tmp_path, "2x1", *CUT, *flags, launcher=("--launcher", launcher)).check()
+    job = simulated_gpu.train_with_heturun(
+        tmp_path, "2x1", *PARTITION, *flags, launcher=("--launcher", launcher)
+    ).check()
     assert job.pcie and difference(job.losses, cpu_losses) <= 1e-5
     assert any("host_staging.py" in key for key in job.pcie) == (launcher == "mpi")
 
@@ -83,7 +85,7 @@ def test_other_launchers_carry_device_tensors_between_stages(tmp_path, launcher,
 @pytest.mark.integration
 @thorough
 def test_stages_on_the_gpus_of_two_hosts_have_the_losses_of_the_cpu(tmp_path, cpu_losses):
-    flags = arguments(tmp_path, "resnet", "2x1", "gpu", CUT)
+    flags = arguments(tmp_path, "resnet", "2x1", "gpu", PARTITION)
     layout = "from pipeline.placement import rgpu\nmy_device = [[rgpu('w0', 0)], [rgpu('w1', 0)]]\n"
     (tmp_path / "layout.py").write_text(layout)
     script = wrap_script(tmp_path, ROOT / "train_resnet.py")

@@ -13,7 +13,7 @@ from tests.simulated_gpu.jobs import run_command, wrap_script
 
 
 @pytest.mark.integration
-def test_without_a_gpu_it_says_so_in_one_line_and_writes_nothing(tmp_path, monkeypatch, capsys):
+def test_without_a_gpu_it_prints_one_line_and_writes_no_report(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     assert gpu_report.main(["--out", str(tmp_path / "report.md")]) == 0
     assert capsys.readouterr().out.splitlines() == [gpu_report.NO_GPU] and not list(tmp_path.iterdir())

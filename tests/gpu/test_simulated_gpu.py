@@ -18,7 +18,7 @@ from tests.simulated_gpu.faults import WATCHDOG_STATUS
 
 
 def expect_deadlock():
-    """From here on, do not wait long for it."""
+    """Shorten the deadlock timeout from here on."""
     simulated_gpu.machine.current = replace(simulated_gpu.machine.current, patience_s=0.5)
 
 
@@ -95,7 +95,7 @@ def test_rnns_have_the_gradients_of_the_cpu_and_flattening_moves_their_weights(k
 
 
 def join():
-    """This rank, and a connected NCCL group of both."""
+    """Connect an NCCL group of both ranks; return this rank and the group."""
     dist.init_process_group("gloo")
     rank, group = dist.get_rank(), dist.new_group([0, 1], backend="nccl", timeout=timedelta(seconds=60))
     torch.cuda.set_device(rank)
@@ -179,7 +179,7 @@ def abort_and_rebuild():
     if rank == 0:
         with torch.cuda.stream(torch.cuda.Stream()):
             nccl.recv([received], 1, 0).wait()
-            received.add_(1)  # queued behind the receive: the host goes on
+            received.add_(1)  # queued behind the receive; the host does not block
             event = torch.cuda.current_stream().record_event()
         assert not event.query() and not event.query()
         nccl.abort()
@@ -222,7 +222,7 @@ def test_a_rank_that_hangs_is_killed():
     assert launch(1, hang, timeout_s=0.5)[0].status is None
 
 
-def test_another_torch_skips_these_tests_but_fails_them_in_ci(monkeypatch):
+def test_unsupported_torch_version_skips_these_tests_but_fails_them_in_ci(monkeypatch):
     monkeypatch.setattr(torch, "__version__", "2.99.0")
     monkeypatch.delenv(support.REQUIRED, raising=False)
     with pytest.raises(pytest.skip.Exception, match="the simulated GPU"):

@@ -13,7 +13,7 @@ import train_resnet
 from pipeline.hetero.emulator.precise_sleep import SleepClock
 
 
-class HurriedClock(SleepClock):
+class SkippableClock(SleepClock):
     """Clock that stops sleeping once the file $HURRY exists."""
 
     def wait_until(self, moment: float) -> None:
@@ -22,5 +22,5 @@ class HurriedClock(SleepClock):
 
 
 if __name__ == "__main__":
-    pipeline.train.emulated.SleepClock = HurriedClock  # type: ignore[misc]
+    pipeline.train.emulated.SleepClock = SkippableClock  # type: ignore[misc]
     train_resnet.main()

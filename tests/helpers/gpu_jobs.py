@@ -16,7 +16,7 @@ from tests.simulated_gpu import JobResult
 
 SAMPLES = 64  # of an epoch
 Train = Callable[..., JobResult]  # as `simulated_gpu.train`
-_CUTS = {("resnet", 2): "3,2", ("bert", 2): "2,2", ("bert", 4): "1,1,1,1"}
+_PARTITIONS = {("resnet", 2): "3,2", ("bert", 2): "2,2", ("bert", 4): "1,1,1,1"}
 _STRAGGLER = "--hetero slow:pipeline=0,factor=1.1"
 
 
@@ -75,7 +75,7 @@ class GpuJob:
         return self._train(train, folder, self.reference_key[2], "cpu")
 
     def _train(self, train: Train, folder: Path, flags: str, devices: str, *more: str) -> JobResult:
-        split = _CUTS.get((self.script, int(self.shape.split("x")[0])))
+        split = _PARTITIONS.get((self.script, int(self.shape.split("x")[0])))
         partition = ("--partition", split) if split and "--partition" not in flags else ()
         rate = ("--learning-rate", "0.003", "--warmup-steps", "0") if self.script == "bert" else ()
         common = (*partition, *rate, "--lr-schedule", "constant")

@@ -46,10 +46,10 @@ BUILDERS = (lambda: Experts(6, 8, 1), lambda: Experts(8, 3, 2, last=True))
 
 
 def samples(size=44, *, ignored=True):
-    """Return inputs and labels. In batches of 16, only one sample of batch 1 uses expert 1, and one of batch 2 expert
-    2.
+    """Return inputs and labels.
 
-    With `ignored`, the second half of batch 1 has only one label that counts.
+    In batches of 16, expert 1 is used by one sample of batch 1, and expert 2 by one of batch 2. With `ignored`, the
+    second half of batch 1 has only one label that counts.
     """
     x, labels = torch.randn(size, 7, generator=torch.Generator().manual_seed(0)), torch.arange(size) % 3
     x[:, -1] = 0

@@ -188,6 +188,7 @@ def sends_do_not_wait_for_the_receiver(world: World) -> None:
 
 
 def a_sent_tensor_may_be_let_go_at_once(world: World) -> None:
+    """The caller may drop its reference to a tensor right after `send`."""
     transport = world.make()
     if world.stage == 0:
         for microbatch in range(50):
@@ -314,7 +315,10 @@ def headers_and_carried_tensors_keep_step(world: World) -> None:
 
 
 def heavy_messages_are_let_go_when_the_answer_has_come(world: World) -> None:
-    """Otherwise the owner of BERT's tied embeddings would keep copies that the borrower has long received."""
+    """A large sent tensor is freed once the peer replies.
+
+    Otherwise the owner of BERT's tied embeddings would keep copies that the borrower has long received.
+    """
     transport, kept = world.make(), []
     for number in range(6):
         if world.stage == 0:
@@ -334,10 +338,10 @@ def heavy_messages_are_let_go_when_the_answer_has_come(world: World) -> None:
 
 def tensors_may_travel_in_pieces(world: World) -> None:
     """MPI sends tensors above 1 GiB in chunks."""
-    cut = replace(world, make=lambda: world.make(piece_bytes=100))
-    random_messages_arrive_as_they_were(cut)
-    a_short_last_batch_and_back(cut)
-    another_microbatch_than_expected_is_an_error(cut)
+    chunked = replace(world, make=lambda: world.make(piece_bytes=100))
+    random_messages_arrive_as_they_were(chunked)
+    a_short_last_batch_and_back(chunked)
+    another_microbatch_than_expected_is_an_error(chunked)
     received_tensors_never_share_memory(replace(world, make=lambda: world.make(piece_bytes=100_000)))
 
 
