@@ -280,12 +280,12 @@ def _allocation(options: argparse.Namespace) -> Allocation | None:
 def _options_in_allocation(options: argparse.Namespace, plan: ProcessPlan) -> list[str]:
     """Return the options for the heturun of a batch script, which takes its hosts from Slurm."""
     variables = [*(f"{name}={value}" for name, value in plan.cluster.env.items()), *options.env]
-    words = [word for each in variables if not each.startswith("HETURUN_GRACE=") for word in ("--env", each)]
-    words += ["--servers", str(plan.cluster.servers)] if plan.cluster.servers else []
+    argv = [word for each in variables if not each.startswith("HETURUN_GRACE=") for word in ("--env", each)]
+    argv += ["--servers", str(plan.cluster.servers)] if plan.cluster.servers else []
     for name in ("launcher", "identity", "log_dir", "max_restarts", "min_replicas", "grace", "timeout"):
         if (value := getattr(options, name)) != parser().get_default(name):
-            words += [f"--{name.replace('_', '-')}", f"{value:g}" if isinstance(value, float) else str(value)]
-    return words
+            argv += [f"--{name.replace('_', '-')}", f"{value:g}" if isinstance(value, float) else str(value)]
+    return argv
 
 
 def _cluster(options: argparse.Namespace, command: Sequence[str], allocation: Allocation | None) -> Cluster:

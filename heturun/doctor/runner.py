@@ -235,8 +235,8 @@ def _own_address(node: Node, config: Path, remote: Sequence[Node]) -> str:
 
 
 def _report(probe: Probe, node: Node, own: str | None, directory: str, within_s: float) -> HostReport:
-    asked = {"address": node.address, "interface": node.interface, "connected": own, "directory": directory}
-    reply = probe.ask("look", within_s=within_s, **asked)
+    request = {"address": node.address, "interface": node.interface, "connected": own, "directory": directory}
+    reply = probe.ask("look", within_s=within_s, **request)
     skew_s, unsure_s = min((_clock(probe, within_s) for _ in range(CLOCKS)), key=lambda clock: clock.within_s)
     facts = HostInfo(**reply["facts"])
     return HostReport(
@@ -246,9 +246,9 @@ def _report(probe: Probe, node: Node, own: str | None, directory: str, within_s:
 
 def _clock(probe: Probe, within_s: float) -> HostClock:
     """Measure how far the probe's clock is ahead of this machine's."""
-    asked, began = time.time(), time.perf_counter()
+    sent_at, began = time.time(), time.perf_counter()
     theirs = probe.ask("clock", within_s=within_s)["time"]
-    return estimate_offset(asked, theirs, asked + time.perf_counter() - began)
+    return estimate_offset(sent_at, theirs, sent_at + time.perf_counter() - began)
 
 
 def _measure_links(

@@ -35,7 +35,7 @@ from pipeline.cluster.pending_connections import PendingConnections
 from pipeline.core.config.output import DEFAULT_GRACE_S
 
 JOIN_S = 1800.0  # other pods may still wait for a node, or pull their image
-REPORT_S = 30.0  # between two lines that say who is waited for
+REPORT_S = 30.0  # between two "waiting for" messages
 RETRY_S = 0.5
 STOP_S = 2.0  # between SIGTERM and SIGKILL after a failure, and beyond the workers' own grace
 LOST_S = 20  # a pod whose node does not answer counts as lost after about this long
@@ -54,7 +54,7 @@ class Event(NamedTuple):
 
 
 class PodFailed(Exception):
-    """The job cannot go on; the pod exits with `status`."""
+    """The job cannot continue; the pod exits with `status`."""
 
     def __init__(self, reason: str, status: int = FAILED) -> None:
         super().__init__(reason)

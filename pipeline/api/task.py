@@ -65,7 +65,7 @@ def make_task(
         microbatch_size=-(-settings.batch_size // parts),
     )
     if isinstance(model, CutModel):
-        model.recipe.batches.flatten(prepared.example)  # raises if the data are unlike the example of the cut
+        model.recipe.batches.flatten(prepared.example)  # raises if the data do not match the example given to `cut`
     init = settings.init if is_on_meta(model) else None
     blocks = model if isinstance(model, CutModel) else cut(model, prepared.example, loss=loss, init=init)
     splits, criterion = prepared.splits(), WeightedMean(blocks.recipe.plan.metrics, uneven=prepared.uneven)

@@ -62,7 +62,7 @@ class ApiCall(NamedTuple):
     """What the source shows of a script's first call of `fit` or `Pipeline`.
 
     Attributes:
-        keywords: option -> its flag as words, for those whose value is a literal or a constant of the module.
+        keywords: option -> its command-line arguments, for those whose value is a literal or a constant of the module.
         unknown: the other options; "**" for unpacked ones, or if the call is in another module.
         has_own_flags: whether it passes `argv=`, so that its command line may hold flags that are not heturun's.
         reads_command_line: whether heturun's flags may be given there.

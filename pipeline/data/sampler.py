@@ -69,8 +69,8 @@ def _apportion(samples: int, sizes: tuple[int, ...], least: int) -> list[int]:
     >>> _apportion(39, (64, 64, 16), 4)
     [17, 16, 6]
     """
-    rest, room = samples - least * len(sizes), sum(sizes) - least * len(sizes)
-    shares = [divmod(rest * (size - least), room) for size in sizes]
+    rest, capacity = samples - least * len(sizes), sum(sizes) - least * len(sizes)
+    shares = [divmod(rest * (size - least), capacity) for size in sizes]
     by_remainder = sorted(range(len(sizes)), key=lambda pipeline: -shares[pipeline][1])
     longer = by_remainder[: rest - sum(whole for whole, _ in shares)]
     return [least + whole + (pipeline in longer) for pipeline, (whole, _) in enumerate(shares)]

@@ -39,14 +39,14 @@ def load(name: str, *, kind: str = "images", data_dir: str | Path | None = None,
     from pipeline.datasets.base import Options
 
     folder = None if data_dir is None else Path(data_dir)
-    asked = Options(data_dir=folder, **options)
+    load_options = Options(data_dir=folder, **options)
     if is_plugin(name):
         from pipeline.datasets.user_dataset import load_user_dataset
 
-        return load_user_dataset(name, asked)
+        return load_user_dataset(name, load_options)
     table = DATASETS[kind]
     if name not in table:
         near = core_registry.did_you_mean(name, table)
         raise UserError(f"unknown dataset {name!r} of {kind}; choose from {', '.join(table)}{near}")
-    splits: Splits = core_registry.load(table[name])(asked)
+    splits: Splits = core_registry.load(table[name])(load_options)
     return splits

@@ -3,9 +3,6 @@
 Pillow's convert("RGB") clips values above 255, which turns images of more than 8 bits white. Here they are scaled by
 their range:
 
-Pillow's own convert("RGB") cuts off at 255 what has more than 8 bits, so that dark and bright pictures alike become
-white. Here such pictures are scaled by the range that they use:
-
     I;16, I;16B ...           0..65535      16-bit grey, as PNG, TIFF and PGM hold it
     I  (32-bit integers)      0..65535 from a PNG or PGM; else the smallest of 255, 65535, 2^31 - 1 that holds it
     F  (floats)               the smallest of 1, 255, 65535 that holds it

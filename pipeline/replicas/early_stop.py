@@ -3,7 +3,7 @@
     training thread     ... asks for batch 7, 8, 9 ──── waits ──── 10, 11: yes; 12: the segment has ended
     this thread         "nobody wants to stop" ... "one does" ── freeze: 9 here, 11 at most elsewhere ── stop at 12
 
-Ranks read their programs ahead by different amounts, so the stop lies behind the last batch that any has been promised.
+Ranks read their programs ahead by different amounts, so they stop after the last batch that any has been promised.
 The threads use a process group of their own, and so agree even while a training thread waits for another rank.
 """
 

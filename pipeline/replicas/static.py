@@ -34,7 +34,7 @@ class StaticReplicas:
     Attributes:
         gate: gives the batches of the current segment, which may end early.
         unaveraged: at a sync point that was not scheduled, the running statistics of all replicas by name, each
-            (pipelines, ...). Training continues from them, so that its result does not depend on such a stop.
+            (pipelines, ...). Training continues from them, so that its result does not depend on such an interruption.
     """
 
     segment, writer_pipeline = 0, 0

@@ -1,6 +1,6 @@
-"""What is left when a run is over: a table per stage, the timeline of the last steps, the loss curve.
+"""The end-of-run summary: a table per stage, the timeline of the last steps, and the loss curve.
 
-Every rank makes a `RankReport`; they are gathered as JSON, and one rank draws:
+Every rank makes a `RankReport`; they are gathered as JSON, and one rank writes the files:
 
     reports = [RankReport.from_values(values) for values in gathered]
     write_reports("out", reports, curve=log.curve, validations=log.validations)
@@ -185,19 +185,20 @@ def write_reports(
     validations: Curve,
     reached: Curve = (),
 ) -> list[Path]:
-    """Write summary.txt, summary.json, trace.json and the pictures into `out`, then say the table.
+    """Write summary.txt, summary.json, trace.json and the plots into `out`, then log the table.
 
-    reached: (bytes that replicas had sent each other, accuracy) of every validation.
+    Plots without data (no spans, no losses) are skipped. If one file cannot be written, the others still are, and the
+    table is still logged.
 
-    A picture of nothing (no spans, no losses) is not drawn. One file that cannot be written keeps nobody from the
-    others, or from the table.
+    Args:
+        reached: (bytes exchanged between replicas, accuracy) at each validation.
 
     Raises:
-        UserError: the folder cannot be written.
+        UserError: a file cannot be written.
     """
     out = Path(out)
     text = summary_text(reports)
-    text += "".join(said + "\n" for said in (mixing_text(reports), staleness_text(reports)) if said)
+    text += "".join(line + "\n" for line in (mixing_text(reports), staleness_text(reports)) if line)
     written, failed = _write_files(out, _files(reports, text, curve, validations, reached))
     logger.info(text.rstrip("\n"))
     if written:

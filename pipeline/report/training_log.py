@@ -470,8 +470,8 @@ class LoggingRankWriter:
             act()
         except OSError as error:
             self._writers = tuple(other for other in self._writers or () if other is not writer)
-            said = f"warning: {type(writer).__name__} of this run ends here: {error.strerror or error}"
-            logger.warning(said)
+            message = f"warning: {type(writer).__name__} of this run ends here: {error.strerror or error}"
+            logger.warning(message)
 
     def close(self) -> None:
         for writer in self._writers or ():

@@ -244,9 +244,6 @@ def validate(schedule: Schedule, spec: PipelineSpec, microbatches: int) -> None:
     `microbatches` is the number per pipeline. Only the first and last few batches of a long run are simulated, since
     the programs are periodic. An `ordered` spec is checked with blocking sends.
 
-    `microbatches`: how many each pipeline would process; a long run is judged by its first and last few batches,
-    since the programs repeat themselves in between. An `ordered` shape is proved with sends that block.
-
     Raises:
         DeadlockError: programs that cannot finish.
     """

@@ -67,7 +67,7 @@ def allocated_node(plan: ProcessPlan, host: str) -> AllocatedNode | None:
 
 
 def step_prefix(job: Allocation, node: AllocatedNode, environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the words that make the command after them run on `node`. The job's key stays out of its environment."""
+    """Return the prefix that runs a command on `node`. The job's key stays out of its environment."""
     options = [name for name in environ if name.startswith(("SLURM_", "SRUN_")) and not KEPT.fullmatch(name)]
     unset = [word for name in (*options, "HETURUN_KEY") for word in ("-u", name)]
     srun = ["srun", f"--jobid={job.job}", "--job-name=heturun", f"--nodelist={node.name}", "--nodes=1", "--ntasks=1"]

@@ -108,7 +108,7 @@ class JournalledStateMachine(CoordinatorStateMachine):
         self._external = (self._make_scheduler, self._serializer)
         self._records_left = self._bytes_left = 0  # until the next snapshot
         if recover:
-            super().paused(now - self._replay(), now)  # the workers were not silent: nobody listened
+            super().paused(now - self._replay(), now)  # downtime does not count as worker silence
             self.take_notes()  # the predecessor has printed them
         self._snapshot(now)
 

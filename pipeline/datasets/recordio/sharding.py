@@ -57,8 +57,6 @@ class RoundBatches:
 
     `seed` shuffles each epoch differently; None keeps the file's order.
 
-    `seed` shuffles every epoch in its own way; None leaves the records as they lie.
-
     Raises:
         UserError: fewer records than a batch.
     """

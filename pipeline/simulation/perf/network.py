@@ -80,5 +80,5 @@ class HostLinks:
 
     def _all_due(self, counts: Mapping[tuple[str, str], int], nbytes: float) -> float:
         """Return when each link has carried its count of messages of `nbytes`."""
-        found = [self.due(*way, nbytes * times) for way, times in counts.items() if times]
+        found = [self.due(*route, nbytes * times) for route, times in counts.items() if times]
         return max(found, default=self._engine.now)

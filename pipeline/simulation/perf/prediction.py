@@ -86,8 +86,8 @@ def _summarise(run: TimedRun, *, devices: Mapping[tuple[int, int], str], memory_
         raise RuntimeError(f"the simulated job got stuck: {'; '.join(run.unfinished()[:4])}")
     workers = run.timed_workers
     working = [worker for worker in workers if worker.busy_s]  # a worker may have left before it computed
-    begun = min(worker.began for worker in working)
-    seconds = max(worker.stopped for worker in workers) - begun
+    started = min(worker.began for worker in working)
+    seconds = max(worker.stopped for worker in workers) - started
     makespan = max(worker.last for worker in workers) - min(worker.first for worker in working)
     found = tuple(
         WorkerPrediction(
@@ -133,6 +133,6 @@ def format_prediction(found: Prediction, title: str) -> str:
         lines.append(f"{stage:>5} {busy:>7.1%} {waited:>7.1%} {human_bytes(here[0].memory_bytes):>9}  {shown}")
     lines += ["", f"{'link':<24} {'an update':>10} {'a second':>10}"]
     for source, to, nbytes in found.links:
-        way = f"{source} to {to}" if source != to else f"inside {source}"
-        lines.append(f"{way:<24} {human_bytes(nbytes / found.updates):>10} {human_bytes(nbytes / found.seconds):>10}")
+        route = f"{source} to {to}" if source != to else f"inside {source}"
+        lines.append(f"{route:<24} {human_bytes(nbytes / found.updates):>10} {human_bytes(nbytes / found.seconds):>10}")
     return "\n".join(lines)

@@ -91,7 +91,7 @@ class PluginOptimizer:
 
 
 def _is_given(field: str, value: float) -> bool:
-    """Return whether an option's value is the user's, as far as that can be told."""
+    """Return whether an option's value appears to have been set by the user."""
     flag = next(each for each in flags_of(OptimizerConfig) if each.field == field)
     if isinstance(flag.default, Default):
         return not isinstance(value, Default)

@@ -131,7 +131,7 @@ def prepare(
     """Do the collective part of `save` ahead, so that `write_part` and `commit` need no process group.
 
     Args:
-        able: whether this rank can write that way.
+        able: whether this rank can write without a process group.
         on_folder: called on every rank with the temporary directory and the stage.
 
     Returns:

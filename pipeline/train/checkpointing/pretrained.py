@@ -1,6 +1,6 @@
 """Initial weights (--init): read them, match them with the model, and copy each stage's part.
 
-    FILE           safetensors, a torch state dict (read without running code) or MXNet's .params, told by content
+    FILE           safetensors, a torch state dict (read without running code) or MXNet's .params, detected by content
     FOLDER/        as save_pretrained writes it (config.json and one or several weight files), or a --checkpoint folder
     OWNER/MODEL    a save_pretrained folder on Hugging Face's hub
 
@@ -163,7 +163,7 @@ def _json(path: Path) -> dict[str, Any]:
 
 
 def _open_file(path: Path) -> Source:
-    """Open a file in the format that its first bytes tell; the suffix only chooses the error for anything else."""
+    """Open a file by its magic bytes; the suffix only chooses the error for anything else."""
     from pipeline.models.mxnet.params import FILE
 
     with path.open("rb") as file:
