@@ -93,7 +93,8 @@ def test_a_checkpoint_of_an_elastic_job_resumes_as_one_stage(tmp_path: Path) -> 
     begun = str(tmp_path / "ck")
     options: dict[str, Any] = {"task": {"train_size": 64}, "batch_size": 8, "checkpoint": begun}
     heturun(tmp_path / "one", "local_2x2", preduce=True, max_steps=4, **options)
-    heturun(tmp_path / "two", "local_1x2", launcher="local", local_sgd=True, resume="", pipeline="1f1b", **options)
+    options |= {"local_sgd": True, "resume": "", "pipeline": "1f1b"}
+    assert "resumed from" in heturun(tmp_path / "two", "local_1x2", launcher="local", **options)
     assert len(losses(tmp_path / "two")) > len(losses(tmp_path / "one"))
 
 

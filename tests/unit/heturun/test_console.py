@@ -85,7 +85,9 @@ def test_progress_lines_get_rarer_and_never_repeat() -> None:
         said += [] if line is None else [line]
     assert said[0] == "epoch 3 0/1440"
     assert len(set(said)) == len(said) and 20 < len(said) < 100
-    assert plain.after(ProgressUpdate(0, 1439, 1440, "epoch 3"), 1e9)[1] is None or said[-1] != "epoch 3 1439/1440"
+    last = ProgressUpdate(0, 1440, 1440, "epoch 3")
+    plain, line = plain.after(last, 1e9)
+    assert line == "epoch 3 1440/1440" and plain.after(last, 2e9)[1] is None
 
 
 def output(rank: int, text: str) -> ControlMessage:
