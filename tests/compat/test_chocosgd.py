@@ -542,6 +542,7 @@ def run_py(folder: Path, *flags: str) -> str:
 
 
 @pytest.mark.integration
+@thorough
 def test_job_produces_chocosgd_output_and_files(tmp_path: Path) -> None:
     flags = (
         f"{CHOCO} sign --arch resnet8 --batch_size 8 --num_epochs 5 --lr 0.01 --data_dir data --launcher threads "

@@ -34,7 +34,7 @@ from torch.optim.lr_scheduler import OneCycleLR, StepLR
 
 import pipeline
 from pipeline.errors import PeerLost
-from tests.conftest import ROOT, shared_data
+from tests.conftest import ROOT, shared_data, thorough
 
 pytestmark = pytest.mark.forkable
 
@@ -627,6 +627,7 @@ def test_slowmo_leaves_weights_unchanged_at_zero_learning_rate() -> None:
 
 
 @pytest.mark.integration
+@thorough
 def test_the_example_trains_on_a_folder_of_images(tmp_path: Path) -> None:
     images = shared_data("cifar10")
     for split, kind in itertools.product(("train", "test"), ("cat", "ship")):

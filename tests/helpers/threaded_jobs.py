@@ -32,6 +32,8 @@ class FakeLauncher:
         self._addresses = addresses
 
     def lookup(self, key: str, *, timeout_s: float) -> str:
+        if key not in self._addresses:  # such as the successor of a coordinator
+            raise ConnectionError(f"no launcher publishes {key!r}")
         return self._addresses[key]
 
     def __getattr__(self, name: str) -> Any:

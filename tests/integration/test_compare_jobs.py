@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, ROOT, clean_environment, end, heturun, processes_with
 
 pytestmark = pytest.mark.forkable
@@ -122,6 +123,7 @@ def wait_until(true: object, *, within_s: float = 30.0) -> None:
         time.sleep(0.05)
 
 
+@thorough
 def test_report_shows_comparisons_and_plain_logs_on_one_page(folder: Path) -> None:
     compare(folder, "--run", "a: --speed 10")
     (folder / "old.log").write_text("Epoch[0] Batch [20]\tSpeed: 123.00 samples/sec\taccuracy=0.1\n")

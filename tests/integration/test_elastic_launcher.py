@@ -39,6 +39,7 @@ from pipeline.cluster.channel import LOST_S, OUTAGE_S, Channel, listen
 from pipeline.cluster.cipher import Cipher
 from pipeline.cluster.launcher_client import COORDINATOR_SERVING
 from pipeline.placement import Placement, cpu
+from tests.conftest import thorough
 from tests.helpers.heturun_jobs import children_of, clean_environment, heturun, job, program, with_coordinator
 from tests.helpers.netns import TwoHosts, two_hosts
 
@@ -693,6 +694,7 @@ def hosts() -> Iterator[TwoHosts]:
 
 
 @pytest.mark.parametrize("launcher", ["ssh", pytest.param("mpi", marks=needs_mpi)])
+@thorough
 def test_job_succeeds_without_a_disconnected_host(hosts: TwoHosts, folder: Path, launcher: str) -> None:
     (folder / "two.yml").write_text("nodes: [{host: w1, workers: 2}, {host: w0, workers: 2, servers: 1, chief: true}]")
     head = "import os, signal, sys, time\nrank = int(os.environ['RANK'])\n"

@@ -41,6 +41,7 @@ def test_killed_stage_drops_its_pipeline_and_the_others_finish(tmp_path: Path) -
         assert not job.processes()
 
 
+@thorough
 def test_job_starts_without_a_pipeline_that_dies_before_registering(tmp_path: Path) -> None:
     faults = {0: "hello"}  # the pipeline of rank 0, which normally profiles the blocks for all ranks
     with tiny_job(tmp_path, stages=2, pipelines=2, epoch_s=0.5, faults=faults, preduce=True, partition=None) as job:
@@ -52,6 +53,7 @@ def test_job_starts_without_a_pipeline_that_dies_before_registering(tmp_path: Pa
         assert not job.processes()
 
 
+@thorough
 def test_losing_all_replicas_fails_the_job_and_names_the_last_checkpoint(tmp_path: Path) -> None:
     options = {"checkpoint": str(tmp_path / "ck"), "checkpoint_every": 20, "local_sgd": True}
     with tiny_job(tmp_path, pipelines=2, epoch_s=LONG_S, **options) as job:
@@ -132,6 +134,7 @@ def test_all_reduce_job_restarts_from_its_checkpoint_and_reaches_the_same_weight
     torch.testing.assert_close(run("killed", kill=True), run("plain", kill=False), rtol=0, atol=0)
 
 
+@thorough
 def test_a_coordinator_that_cannot_be_replaced_ends_the_job_at_a_checkpoint_that_resumes(tmp_path: Path) -> None:
     folder, options = tmp_path / "ck", {"stages": 2, "pipelines": 2, "preduce": True}
     with tiny_job(tmp_path, epoch_s=3.0, checkpoint=str(folder), **options) as job:

@@ -118,10 +118,12 @@ def test_an_sdist_builds_the_same_wheel(wheel: Path, checkout: Path, tmp_path: P
     assert wheel_contents(build_wheel(sdist, tmp_path)) == wheel_contents(wheel)
 
 
+@thorough
 def test_a_git_url_builds_the_same_wheel(wheel: Path, checkout: Path, tmp_path: Path) -> None:
     assert wheel_contents(build_wheel(f"git+{checkout.as_uri()}", tmp_path)) == wheel_contents(wheel)
 
 
+@thorough
 def test_init_works_from_an_editable_install(checkout: Path, tmp_path: Path) -> None:
     run("git", "clone", "-q", checkout, "clone", cwd=tmp_path)
     Installation(tmp_path / "venv", "-e", tmp_path / "clone").run("heturun init project", tmp_path)

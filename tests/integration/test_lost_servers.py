@@ -88,6 +88,7 @@ def test_server_failure_loses_no_push_and_delays_training_briefly(kind: Any, lat
         assert done.coordinator.state_machine.lost_servers <= {moment % SERVERS}
 
 
+@thorough
 def test_replicas_agree_at_a_sync_point_despite_a_server_failure_during_the_pull() -> None:
     """The backup has summed the same updates in another order. The sync point is in the job's last fifth."""
     job: dict[str, Any] = {"numbers": OrderSensitiveWeights, "samples": 36, "delay_s": 0.01}
@@ -99,6 +100,7 @@ def test_replicas_agree_at_a_sync_point_despite_a_server_failure_during_the_pull
 
 
 @pytest.mark.parametrize("kind", ["killed", "frozen"])
+@thorough
 def test_recovered_server_rejoins_at_the_next_sync_point_and_another_may_fail(kind: Any) -> None:
     """With two copies of each shard, every server fails once, in turn, and no push is lost."""
     for seed in range(2):
@@ -123,6 +125,7 @@ def test_briefly_frozen_server_is_not_declared_lost() -> None:
 
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=thorough)])
+@thorough
 def test_job_continues_when_one_of_two_servers_is_killed_or_frozen(tmp_path: Path, fault: signal.Signals) -> None:
     options = {"sync": "hetpipe", "server_replicas": 2, "more": ("-s", "2")}
     with tiny_job(tmp_path, pipelines=2, epochs=2, epoch_s=HEARTBEAT_S + 4.0, **options) as job:

@@ -43,6 +43,7 @@ def test_synchronous_servers_are_an_all_reduce(tmp_path: Path, clip: float | Non
 
 
 @pytest.mark.parametrize("name", ["dist_async", pytest.param("hetpipe", marks=thorough)])
+@thorough
 def test_one_pipeline_with_servers_trains_as_without(tmp_path: Path, name: str) -> None:
     """The launcher cannot see that servers are needed, so rank 0 starts one."""
     more = {"launcher": "local", **OPTIONS}
@@ -53,6 +54,7 @@ def test_one_pipeline_with_servers_trains_as_without(tmp_path: Path, name: str) 
     assert_close(kept, {key: two[key] for key in kept}, 1e-6)
 
 
+@thorough
 def test_single_hetpipe_pipeline_equals_pipedream_bitwise_until_it_pulls(tmp_path: Path) -> None:
     """Uses D = 0 and a wave as long as the epoch."""
     more = {"launcher": "local", **OPTIONS, "disp_batches": 1}
@@ -74,6 +76,7 @@ def test_under_torchrun_rank_0_starts_a_server(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("overlap", [False, pytest.param(True, marks=thorough)])
+@thorough
 def test_staleness_reaches_but_never_exceeds_the_bound(tmp_path: Path, overlap: bool) -> None:
     """A fast pipeline runs ahead of a slowed one."""
     more = {**OPTIONS, "pipeline": "hetpipe", "task": {"train_size": 320}, "hetero": "slow:pipeline=1,factor=5"}
@@ -85,6 +88,7 @@ def test_staleness_reaches_but_never_exceeds_the_bound(tmp_path: Path, overlap: 
     assert "weights lacked 4 micro-batches of another pipeline at the most; s_global is 4" in output
 
 
+@thorough
 def test_losing_the_only_server_ends_the_job_and_names_the_last_checkpoint(tmp_path: Path) -> None:
     saves = {"checkpoint": str(tmp_path / "ck"), "checkpoint_every": 5}
     with tiny_job(tmp_path, pipelines=2, sync="hetpipe", epochs=50, heartbeat_timeout=1.0, **saves) as job:

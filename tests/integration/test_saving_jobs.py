@@ -9,6 +9,7 @@ from safetensors.torch import load_file
 
 from pipeline.train.checkpointing import dcp
 from pipeline.train.checkpointing.directory import checkpoints
+from tests.conftest import thorough
 from tests.helpers.faulty_jobs import tiny_job
 
 pytestmark = pytest.mark.forkable
@@ -17,6 +18,7 @@ TIMEOUT_S = 90.0
 LONG_S = 120.0
 
 
+@thorough
 def test_pipeline_frozen_while_saving_publishes_nothing_and_rejoins(tmp_path: Path) -> None:
     folder = tmp_path / "ck"
     options = {"stages": 2, "pipelines": 2, "preduce": True, "checkpoint": str(folder), "checkpoint_every": 40}

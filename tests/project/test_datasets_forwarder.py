@@ -99,6 +99,7 @@ def test_in_the_checkout_both_packages_work_under_one_name(first: str, their_dir
 
 
 @pytest.mark.integration
+@thorough
 def test_without_their_package_old_names_and_transformers_work(their_directory: Path, tmp_path: Path) -> None:
     missing = """
     for statement in ("from datasets import load_dataset", "datasets.Dataset.from_dict({})", "datasets.Dataset()"):

@@ -17,6 +17,7 @@ import train_resnet
 from heturun.__main__ import main as heturun
 from heturun.compare.storage import read_comparison, read_run, save_comparison
 from pipeline.analysis.trace_replay import tell
+from pipeline.api import recipe
 from pipeline.core.trace import write_chrome_trace
 from pipeline.errors import UserError
 from pipeline.report.summary import write_reports
@@ -53,7 +54,7 @@ def run_again(run, folder, monkeypatch, *options):
     monkeypatch.chdir(ROOT)
     monkeypatch.setattr("sys.argv", [script, *words, *map(str, [*outputs, *options])])
     module = SCRIPTS[script]
-    with mock.patch.multiple(module, join_world=mock.DEFAULT, train=mock.DEFAULT, report_failures=mock.DEFAULT) as seen:
+    with mock.patch.multiple(recipe, join_world=mock.DEFAULT, train=mock.DEFAULT, report_failures=mock.DEFAULT) as seen:
         module.main()
     settings, task, _ = seen["train"].call_args.args
     weights = {}

@@ -197,14 +197,16 @@ class CheckpointManager:
     def save(self, batches: int, *, stopping: bool = False, unvalidated: bool = False) -> None:
         """Write the per-replica checkpoints, then the shared one, at the sync point after `batches` batches.
 
-        They are written in the background, except at the end of the run and if pipelines are `stopping` on a signal.
+        They are written in the background, except at the end of the run, if pipelines are `stopping` on a signal, and
+        for a task with `listen`, whose writer may read the checkpoint at its next event.
+
         Raises:
             UserError: writing failed, and --checkpoint-errors is stop.
             Fenced: this pipeline was declared lost.
         """
         self._announce(self._store.collect(wait=True))
         self.unvalidated = unvalidated
-        background = not stopping and batches < self._plan.step_schedule.total_batches
+        background = not stopping and batches < self._plan.step_schedule.total_batches and self._task.listen is None
         self._save_replica(batches, background=background)
         self._save_shared(batches, background=background, last=stopping)
 

@@ -130,6 +130,7 @@ def worker_on(net: TwoHosts, host: str) -> int:
 
 
 @both_launchers
+@thorough
 def test_killed_remote_rank_restarts_up_to_max_restarts(hosts: TwoHosts, tmp_path: Path, launcher: str) -> None:
     with job(hosts, tmp_path, launcher, "--max-restarts", "1") as running:
         os.kill(worker_on(hosts, "w1"), signal.SIGKILL)

@@ -101,6 +101,7 @@ def process_of_rank(net: TwoHosts, host: str, rank: int) -> int:
 
 
 @pytest.mark.timeout(600)
+@thorough
 def test_a_killed_rank_of_a_training_job_ends_it_on_both_hosts(hosts: TwoHosts, tmp_path: Path) -> None:
     places = ["--out", str(tmp_path / "out"), "--runs", str(tmp_path / "runs")]
     job = start(

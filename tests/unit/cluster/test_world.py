@@ -21,6 +21,7 @@ from pipeline.cluster.world import PeerInfo, is_oversubscribed, join_world, nccl
 from pipeline.errors import PeerLost, UserError
 from pipeline.placement import load_placement
 from pipeline.report.progress import LiveProgress, make_progress
+from tests.conftest import thorough
 
 ROOT = Path(__file__).resolve().parents[3]
 MPIRUN = Path(sys.executable).parent / "mpirun"
@@ -139,6 +140,7 @@ def test_collectives_work_on_2x2_with_torchrun_variables(tmp_path: Path) -> None
 
 
 @pytest.mark.integration
+@thorough
 def test_collectives_work_under_real_torchrun_with_its_own_store(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--standalone", "--no-python"]
     status, errors = finish(start(tmp_path, COLLECTIVES_SCRIPT, command, LAYOUT="local_1x2"))
@@ -147,6 +149,7 @@ def test_collectives_work_under_real_torchrun_with_its_own_store(tmp_path: Path)
 
 
 @pytest.mark.integration
+@thorough
 def test_bare_mpirun_splits_one_world_into_pipelines(tmp_path: Path) -> None:
     status, errors = finish(start(tmp_path, COLLECTIVES_SCRIPT, mpirun(4), LAYOUT="local_2x2"))
     assert status == 0, errors
@@ -232,6 +235,7 @@ def test_dead_rank_is_named_by_waiting_peers(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
+@thorough
 def test_the_wrong_number_of_processes_is_one_line_with_the_layouts_that_fit(tmp_path: Path) -> None:
     jobs = [start(tmp_path, COLLECTIVES_SCRIPT, LAYOUT="pipe_4_4", **each) for each in ranks_as_torchrun(2)]
     for status, errors in map(finish, jobs):
@@ -371,6 +375,7 @@ FILES = """
 
 @pytest.mark.integration
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
+@thorough
 def test_under_heturun_rank_zero_publishes_where_it_listens(tmp_path: Path, address: str) -> None:
     if networks().owner(address) is None:
         pytest.skip(f"no interface has {address}")

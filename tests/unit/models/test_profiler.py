@@ -199,6 +199,7 @@ def test_peak_allocated_bytes_skips_the_profiler_outside_the_main_thread() -> No
 
 
 @pytest.mark.integration
+@thorough
 def test_heturun_profile_writes_a_valid_profile_without_training(tmp_path: Path) -> None:
     job = ["--dataset", "digits", "--placement", "2x1", "--pipeline", "1f1b", "--batch-size", "8"]
     train = [sys.executable, str(ROOT / "train_resnet.py"), *job]
@@ -238,7 +239,7 @@ def test_run_that_exceeds_local_memory_is_rejected_but_remote_hosts_are_not_judg
     assert measured.memory_bytes == host_memory()
     save_profile(file, replace(measured, costs=tuple(replace(c, activation_bytes=1 << 50) for c in measured.costs)))
     for dry_run in (True, False):
-        with pytest.raises(UserError, match="GiB of memory, and"):
+        with pytest.raises(UserError, match="TiB of memory, and"):
             run_here(tmp_path, profile=str(file), dry_run=dry_run)
     monkeypatch.setenv("HETURUN_ELSEWHERE", "1")
     run_here(tmp_path, profile=str(file), dry_run=True)

@@ -22,6 +22,7 @@ from pipeline.sync.compression import make_compressor
 from pipeline.sync.decentralized.base import quality
 from pipeline.sync.decentralized.d_psgd import DPsgd
 from pipeline.sync.decentralized.neighbor_estimates import default_stepsize
+from tests.conftest import thorough
 from tests.helpers.reference_algorithms import (
     COMPRESSORS,
     RATE,
@@ -290,6 +291,7 @@ def test_non_contractive_compressor_is_rejected(compressor: str) -> None:
 
 
 @pytest.mark.integration
+@thorough
 def test_jobs_gossip_on_a_ring_and_report_bytes_sent(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 48}, "batch_size": 4, "pipeline": "dp", "microbatches": None}
     options |= {"epochs": 1, "consensus_every": 1}
