@@ -192,7 +192,7 @@ def test_job_survives_deaths_during_the_final_average_and_validation(tmp_path: P
         assert job.finish(within_s=TIMEOUT_S) == 0, job.text()
         assert [entry.values["members"] for entry in check_final_average(job, 0)[0]] == [[0, 2]] * 2
         assert [entry.values["members"] for entry in check_final_average(job, 1)[0]] == [[0]]
-        assert "it lost pipeline 1" in job.text() and "; pipeline 2" in job.text()
+        assert "but lost pipeline 1" in job.text() and "; pipeline 2" in job.text()
         assert len(json.loads((tmp_path / "out" / "summary.json").read_text())["validations"]) == 2
         assert not job.processes()
 
