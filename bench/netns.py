@@ -4,6 +4,7 @@
     server ── 100 Mbit/s ───┤ switch           server = add_host("100mbit")      # `tc tbf` on both ends
     server ── 100 Mbit/s ───┘                  server.start([...]); server.address
 
+Every host has a name of its own, so that its processes use the link and not shared memory.
 No failure leaves anything behind: the kernel removes a namespace and its links when its last process exits.
 """
 
@@ -53,13 +54,13 @@ def why_not() -> str | None:
 def network() -> Iterator[Callable[[str], Host]]:
     """Create a switch; yield a function that adds a host with a link of the given `tc` rate in both directions."""
     with ExitStack() as processes:
-        _, switch = _namespace(processes)
+        _, switch = _namespace(processes, "switch")
         switch.shell("ip link add switch type bridge")
         switch.shell("ip link set switch up")
         hosts: list[Host] = []
 
         def add_host(rate: str) -> Host:
-            pid, host = _namespace(processes)
+            pid, host = _namespace(processes, f"host{len(hosts)}")
             port, address = f"port{len(hosts)}", f"10.0.0.{len(hosts) + 1}"
             switch.shell(f"ip link add {port} type veth peer name cable netns {pid}")
             switch.shell(f"ip link set {port} master switch up")
@@ -74,12 +75,12 @@ def network() -> Iterator[Callable[[str], Host]]:
         yield add_host
 
 
-def _namespace(processes: ExitStack) -> tuple[int, Host]:
+def _namespace(processes: ExitStack, hostname: str) -> tuple[int, Host]:
     """Create a namespace, held open by a process that ends with this one or when `processes` is closed."""
-    argv = ["unshare", "--net", "sh", "-c", "ip link set lo up && echo up && exec cat"]
+    argv = ["unshare", "--net", "--uts", "sh", "-c", f"hostname {hostname} && ip link set lo up && echo up && exec cat"]
     keeper = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     processes.callback(keeper.communicate, timeout=20)  # which closes its input
     assert keeper.stdout is not None and keeper.stderr is not None
     if keeper.stdout.readline() != b"up\n":
         raise RuntimeError(keeper.stderr.read().decode().strip())
-    return keeper.pid, Host(enter=("nsenter", "--net", "--target", str(keeper.pid)))
+    return keeper.pid, Host(enter=("nsenter", "--net", "--uts", "--target", str(keeper.pid)))

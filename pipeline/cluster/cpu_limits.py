@@ -10,9 +10,7 @@ import os
 from pathlib import Path
 
 from pipeline.cluster import slurm_env
-
-CGROUPS = Path("/sys/fs/cgroup")
-MEMBERSHIP = Path("/proc/self/cgroup")
+from pipeline.core.cgroups import CGROUPS, MEMBERSHIP, cgroup_directories
 
 
 def share(cores: int, quota: float, workers: int) -> int:
@@ -40,7 +38,7 @@ def host_memory(root: Path = CGROUPS, membership: Path = MEMBERSHIP) -> int:
     """Return the host's memory in bytes, or the limit of this process's cgroups or Slurm job if that is lower."""
     physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     limits = [physical, slurm_env.allocated_memory(os.environ) or physical]
-    groups = _groups("memory", root, membership)
+    groups = cgroup_directories("memory", root, membership)
     for file in (group / name for group in groups for name in ("memory.max", "memory.limit_in_bytes")):
         try:
             limits.append(int(file.read_text()))
@@ -51,26 +49,7 @@ def host_memory(root: Path = CGROUPS, membership: Path = MEMBERSHIP) -> int:
 
 def cgroup_cpu_quota(root: Path = CGROUPS, membership: Path = MEMBERSHIP) -> float:
     """Return the smallest CPU quota, in cores, of this process's cgroups; infinity if there is none."""
-    return min(map(_group_quota, _groups("cpu", root, membership)))
-
-
-def _groups(controller: str, root: Path, membership: Path) -> list[Path]:
-    """Return the directories, v2 and v1, of the cgroups whose `controller` limits this process.
-
-    In a container the process's cgroup is mounted at `root`; elsewhere it and its ancestors are below `root`.
-    """
-    try:
-        lines = membership.read_text().splitlines()
-    except OSError:
-        lines = []
-    groups = [root, root / controller]
-    for line in lines:
-        _, controllers, path = line.split(":", 2)
-        if controllers == "" or controller in controllers.split(","):
-            mounted = root if controllers == "" else root / controller
-            group = mounted / path.strip("/")
-            groups += [folder for folder in (group, *group.parents) if mounted in (folder, *folder.parents)]
-    return groups
+    return min(map(_group_quota, cgroup_directories("cpu", root, membership)))
 
 
 def _group_quota(group: Path) -> float:

@@ -155,6 +155,7 @@ class PlacementConfig(Config):
         gt=0,
     )
     backend: str = flag("auto", "communication backend", choices=("auto", "mpi", "gloo", "nccl"))
+    no_shared_memory: bool = flag(False, "use sockets, not shared memory, between the replicas and servers of one host")
     timeout: float | None = flag(
         None, "seconds to wait for a peer (default: $HETURUN_TIMEOUT, else 300)", metavar="S", gt=0
     )

@@ -82,6 +82,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "tf32": "cudnn",
         "cudnn_benchmark": "off",
         "momentum_order": None,  # "after": `sync` was stored as ef_sgd for ef_sign_sgd, too
+        "no_shared_memory": True,
         "pooling": lambda stored: "ceil" if stored.get("model") == "mxnet-googlenet" else None,
     }
 )
