@@ -31,7 +31,7 @@ from pipeline.errors import UserError
 from pipeline.hetero.config import HeteroConfig
 from pipeline.models.config import ModelConfig
 from pipeline.models.registry import find_model
-from pipeline.schedules.config import ScheduleConfig
+from pipeline.schedules.config import ZERO_BUBBLE, ScheduleConfig
 from pipeline.sync.config import SyncConfig, selecting_option
 
 
@@ -65,6 +65,11 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
             )
         if self.compile and self.emulate is not None:
             raise UserError("--compile with --emulate: emulated stages cannot be compiled; give one")
+        if self.compile and self.pipeline in ZERO_BUBBLE:
+            raise UserError(
+                f"--compile with --pipeline {self.pipeline}: a compiled backward cannot be split into input and weight "
+                "gradients; leave out --compile, or choose 1f1b or interleaved"
+            )
 
     def to_values(self) -> dict[str, Any]:
         """Return the settings as JSON values, for a checkpoint or a report; `flags.from_values` is the inverse."""

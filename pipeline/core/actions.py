@@ -2,7 +2,8 @@
 
 A program is a sequence of actions. `F3 SA3 RG0 B0 SG0 U0` reads: forward of micro-batch 3, send its activations,
 receive the gradient of micro-batch 0, backward, send the gradient on, update the weights. On a worker that holds
-several stages `5F3` is the forward of stage 5, and `U0` the update of all that it holds.
+several stages `5F3` is the forward of stage 5, and `U0` the update of all that it holds. Zero-bubble
+schedules split `B0` into `BI0`, which gives the gradients of the inputs, and a later `BW0` for those of the weights.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ class Box(NamedTuple):
 
 
 OTHER = Box("wait, send, receive", "#d8d8d8")
+_BACKWARD_BOX = Box("backward", "#e69f00")
 _REDUCE_BOX = Box("reduce over replicas", "#cc79a7")
 
 
@@ -87,10 +89,9 @@ class Op(str, Enum):
         return op
 
     FORWARD = "F", Traits(computes=True, slowed=True, begins_graph=True, box=Box("forward", "#0072b2"))
-    BACKWARD = (
-        "B",
-        Traits(computes=True, slowed=True, makes_input_gradients=True, ends_graph=True, box=Box("backward", "#e69f00")),
-    )
+    BACKWARD = "B", Traits(computes=True, slowed=True, makes_input_gradients=True, ends_graph=True, box=_BACKWARD_BOX)
+    BACKWARD_INPUTS = "BI", Traits(computes=True, slowed=True, makes_input_gradients=True, box=_BACKWARD_BOX)
+    BACKWARD_WEIGHTS = "BW", Traits(computes=True, slowed=True, ends_graph=True, box=Box("weight gradients", "#d55e00"))
     UPDATE = "U", Traits(computes=True, box=Box("update", "#000000"))
     # from here on, each gradient bucket is all-reduced as soon as it is complete
     OPEN_REDUCE = "RO"
@@ -119,6 +120,10 @@ class Op(str, Enum):
     EXCHANGE_BOTH = "XB", Traits(launches_sends=True, launches_receives=True)
 
     __hash__ = str.__hash__  # the enum's own is a Python-level call in the hot loop
+
+
+# The parts of a split backward, and the share of its time that emulation and simulation give to each.
+BACKWARD_SHARES = {Op.BACKWARD_INPUTS: 0.5, Op.BACKWARD_WEIGHTS: 0.5}
 
 
 class Action(NamedTuple):

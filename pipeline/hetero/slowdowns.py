@@ -89,7 +89,10 @@ class Pause:
 
     def before(self, where: Place, action: Action, *key: int) -> float:
         """Return the seconds to pause before this action; `key` selects the random stream."""
-        which = (action.stage_on(where.stage), action.microbatch, SLOWED.index(action.op))
+        traits = action.op.traits
+        if not (traits.begins_graph or traits.makes_input_gradients):  # a split backward pauses once, like a whole one
+            return 0.0
+        which = (action.stage_on(where.stage), action.microbatch, int(traits.makes_input_gradients))
         return self.seconds if draw(*key, where.pipeline, *which) < self.probability * _ONE else 0.0
 
 

@@ -77,7 +77,7 @@ class Straggler:
 
 def slowed(handlers: Handlers, straggler: Straggler) -> Handlers:
     """Return the handlers with forwards and backwards slowed down."""
-    return handlers | {op: _slowed(handlers[op], straggler) for op in SLOWED}
+    return handlers | {op: _slowed(handlers[op], straggler) for op in SLOWED if op in handlers}
 
 
 def _slowed(handler: Callable[[Action], object], straggler: Straggler) -> Callable[[Action], object]:

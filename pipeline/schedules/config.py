@@ -13,6 +13,8 @@ from pipeline.errors import UserError
 from pipeline.schedules.orders import SCHEDULES
 
 SPLITTING = FilteredNames(SCHEDULES, lambda schedule: schedule.splits_batches)  # into micro-batches, with one update
+INTERLEAVING = FilteredNames(SCHEDULES, lambda schedule: schedule.interleaves)
+ZERO_BUBBLE = FilteredNames(SCHEDULES, lambda schedule: schedule.splits_backward)
 DEFAULT_MICROBATCHES = 4
 STALE_SCHEDULES = ("pipedream", "hetpipe")
 RISKY_STALENESS = 3  # updates between a forward and its backward on the first stage
@@ -25,10 +27,10 @@ class ScheduleConfig(TrainingConfig):
 
     pipeline: str = flag("pipedream", "pipeline schedule", group="pipeline schedule", choices=SCHEDULES, plugin=True)
     stages_per_worker: int | None = flag(
-        None, "virtual stages per worker, for interleaved (default: 2)", metavar="V", ge=1
+        None, "virtual stages per worker, for interleaved and zb-interleaved (default: 2)", metavar="V", ge=1
     )
     microbatches: int | None = flag(
-        None, "micro-batches per batch, for gpipe, 1f1b and interleaved (default: 4)", metavar="M", ge=1
+        None, "micro-batches per batch, for schedules that split batches (default: 4)", metavar="M", ge=1
     )
     batchnorm: str = flag(
         "microbatch",
@@ -49,10 +51,10 @@ class ScheduleConfig(TrainingConfig):
                 f"--microbatches {self.microbatches} from --batch-size {self.batch_size_text}: "
                 "a micro-batch needs a sample; give fewer micro-batches"
             )
-        if self.num_stages_per_worker > 1 and self.pipeline != "interleaved":
+        if self.num_stages_per_worker > 1 and self.pipeline not in INTERLEAVING:
             raise UserError(
                 f"--stages-per-worker {self.stages_per_worker} with --pipeline {self.pipeline}: a worker holds one "
-                "stage there; choose interleaved"
+                "stage there; choose interleaved or zb-interleaved"
             )
         if self.batchnorm == "deferred" and not may_split:
             raise UserError(
@@ -69,8 +71,8 @@ class ScheduleConfig(TrainingConfig):
 
     @property
     def num_stages_per_worker(self) -> int:
-        """Stages of the model on each worker: as given; else 2 for interleaved, or 1."""
-        return self.stages_per_worker or (2 if self.pipeline == "interleaved" else 1)
+        """Stages of the model on each worker: as given; else 2 if the schedule interleaves them, or 1."""
+        return self.stages_per_worker or (2 if self.pipeline in INTERLEAVING else 1)
 
 
 def staleness_warning(schedule: ScheduleConfig, optimizer: OptimizerConfig, *, stages: int) -> str:

@@ -27,7 +27,7 @@ from pipeline.schedules.orders import Program
 from pipeline.schedules.pipeline_spec import Partner, PipelineSpec
 
 WorkerAction = tuple[int, Action]  # (worker, action)
-NOMINAL_COST = {Op.FORWARD: 1, Op.BACKWARD: 2}
+NOMINAL_COST = {Op.FORWARD: 1, Op.BACKWARD: 2, Op.BACKWARD_INPUTS: 1, Op.BACKWARD_WEIGHTS: 1}
 URGENT = frozenset(op.traits.sends for op in Op if op.traits.sends and op.traits.hop)  # channels between neighbours
 _EXCHANGES = {(True, False): Op.EXCHANGE_SEND, (False, True): Op.EXCHANGE_RECV, (True, True): Op.EXCHANGE_BOTH}
 

@@ -11,10 +11,16 @@ is 1F1B without a flush, with an update after every backward. In interleaved 1F1
 2.2) a worker holds several stages, and runs as many micro-batches as there are workers through each in turn:
 
     worker 1 of 2, stages 1 and 3       1F0 1F1 3F0 3B0 3F1 3B1 1F2 1B0 1F3 1B1 3F2 3B2 3F3 3B3 1B2 1B3
+
+Zero-bubble schedules (Qi et al., ICLR 2024) split the backward, and postpone the weight gradients, which no other stage
+waits for. They then fill the time in which the last input gradients travel to the first stage:
+
+    ZB-H1, worker 2 of 4                F0 F1 BI0 F2 BI1 F3 BI2 BW0 BI3 BW1 BW2 BW3
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import accumulate, islice, pairwise, tee
@@ -35,12 +41,16 @@ class Schedule:
         order: (worker, `PipelineSpec`, micro-batch numbers) -> that worker's forwards and backwards.
         splits_batches: whether it splits each batch into micro-batches, and flushes the pipeline after it.
         doc: a one-line description.
+        interleaves: whether a worker may hold several stages.
+        splits_backward: whether it computes the gradients of inputs and weights in separate actions.
     """
 
     name: str
     order: Callable[[int, PipelineSpec, Iterable[int]], Program]
     splits_batches: bool
     doc: str
+    interleaves: bool = False
+    splits_backward: bool = False
 
 
 def gpipe(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
@@ -53,6 +63,16 @@ def one_forward_one_backward(worker: int, spec: PipelineSpec, feed: Iterable[int
     """Yield the 1F1B order, interleaved if a worker holds several stages."""
     for batch in _batches(feed, spec):
         yield from interleaved_order(worker, spec, batch)
+
+
+def zero_bubble(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
+    """Yield the ZB-H1 order, interleaved if a worker holds several stages.
+
+    Worker w runs its weight gradients w backwards late, so every worker has as many micro-batches in flight as the
+    first. If a forward and both halves of a backward take equally long, the bubble is a third of 1F1B's.
+    """
+    for batch in _batches(feed, spec):
+        yield from _split_backwards(interleaved_order(worker, spec, batch, stride=1), worker)
 
 
 def pipedream(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
@@ -80,6 +100,22 @@ SCHEDULES: dict[str, Schedule] = {
             one_forward_one_backward,
             True,
             "interleaved 1F1B (Narayanan et al., 2021): several stages per worker, for a smaller bubble",
+            interleaves=True,
+        ),
+        Schedule(
+            "zb-h1",
+            zero_bubble,
+            True,
+            "ZB-H1 (Qi et al., 2024): 1F1B whose weight gradients are postponed to fill most of the bubble",
+            splits_backward=True,
+        ),
+        Schedule(
+            "zb-interleaved",
+            zero_bubble,
+            True,
+            "interleaved ZB-H1: several stages per worker and postponed weight gradients, for the smallest bubble",
+            interleaves=True,
+            splits_backward=True,
         ),
         Schedule(
             "pipedream",
@@ -126,22 +162,37 @@ def compute_order(feed: Iterable[int], window: int) -> Program:
     )
 
 
-def interleaved_order(worker: int, spec: PipelineSpec, batch: list[int]) -> Program:
+def interleaved_order(worker: int, spec: PipelineSpec, batch: list[int], *, stride: int | None = None) -> Program:
     """Return one batch's order: the worker's stages take turns, each on a group of at least W micro-batches.
 
     With W workers, a group's first micro-batch has then passed all others when its next stage here is due. With equal
     groups the bubble is (W - 1) / (V M) of the time that M micro-batches take on V stages per worker, for any M >= W.
 
     Several stages per worker mean more messages to wait for. To hide them, workers run twice as far ahead of the last
-    one as in plain 1F1B, which stores more activations (as in the paper, and Megatron-LM).
+    one as in plain 1F1B, which stores more activations (as in the paper, and Megatron-LM). A `stride` sets by how many
+    forwards each worker is ahead of the next.
     """
     stages = list(spec.stages_of(worker))
     groups = _equal_parts(batch, max(1, len(batch) // spec.workers))
     forwards = (Action(Op.FORWARD, number, stage) for group in groups for stage in stages for number in group)
     backwards = (Action(Op.BACKWARD, number, stage) for group in groups for stage in stages[::-1] for number in group)
-    stride = 1 if len(stages) == 1 else 2
+    stride = stride or (1 if len(stages) == 1 else 2)
     window = (len(stages) - 1) * len(groups[0]) + stride * (spec.workers - 1 - worker) + 1
     return _overlapped(forwards, backwards, window)
+
+
+def _split_backwards(order: Iterable[Action], worker: int) -> Program:
+    """Split each backward, and postpone its second half by `worker` backwards; stage 0 has only that half."""
+    postponed: deque[Action] = deque()
+    for action in order:
+        if action.op is not Op.BACKWARD or action.stage_on(worker) == 0:
+            yield action
+            continue
+        yield action._replace(op=Op.BACKWARD_INPUTS)
+        postponed.append(action._replace(op=Op.BACKWARD_WEIGHTS))
+        if len(postponed) > worker:
+            yield postponed.popleft()
+    yield from postponed
 
 
 def _equal_parts(batch: list[int], count: int) -> list[list[int]]:

@@ -5,7 +5,8 @@
     with_reduce         F0 F1 B0 RO1 B1 R1 U1
     with_transfers      RA0 L0 F0 RA1 L1 F1 B0 SG0 RO1 B1 SG1 R1 U1      (on the last stage)
 
-They test an operation's traits rather than its identity, so splitting the backward in two would not change them.
+They test an operation's traits rather than its identity, so they also serve a split backward: a gradient is sent after
+`BI`, while reductions, tied gradients and updates follow the last `BW`.
 """
 
 from __future__ import annotations

@@ -113,7 +113,7 @@ def edges(schedule: Schedule, spec: PipelineSpec) -> frozenset[tuple[int, int, s
 
 
 def max_in_flight(schedule: Schedule, spec: PipelineSpec, worker: int) -> Mapping[int, int]:
-    """Return the peak number of micro-batches in flight, for each stage of this worker.
+    """Return the peak number of micro-batches whose backward has yet to begin, for each stage of this worker.
 
     >>> from pipeline.schedules.orders import SCHEDULES
     >>> max_in_flight(SCHEDULES["1f1b"], PipelineSpec(stages=4, microbatches=8), 1)
@@ -122,7 +122,7 @@ def max_in_flight(schedule: Schedule, spec: PipelineSpec, worker: int) -> Mappin
     now, most = Counter[int](), Counter[int]()
     for action in schedule.order(worker, spec, range(spec.microbatches * spec.stages)):
         stage = action.stage_on(worker)
-        now[stage] += action.op.traits.begins_graph - action.op.traits.ends_graph
+        now[stage] += action.op.traits.begins_graph - action.op.traits.makes_input_gradients
         most[stage] = max(most[stage], now[stage])
     return dict(most)
 

@@ -12,6 +12,7 @@ from pipeline.models.boundary import Call
 from pipeline.models.criterion import Criterion
 from pipeline.models.replay.blocks import Segment
 from pipeline.stage.blocks import BlockModule
+from pipeline.stage.split_backward import WeightGradients
 from pipeline.stage.state_dict import BufferBackup
 from pipeline.stage.weights import Version
 from pipeline.transport.protocol import Tensors
@@ -27,6 +28,7 @@ class InFlight:
     loans: Sequence[nn.Parameter]  # the versions of borrowed parameters that its forward used
     targets: Tensors = ()
     counts: Any = None
+    postponed: WeightGradients | None = None  # between the halves of a split backward
 
 
 @dataclass

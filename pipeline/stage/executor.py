@@ -4,7 +4,7 @@ It makes no decisions: `schedules/program.py` fixes the order, `Stage` does the 
 tensors. The program is read a few actions ahead, so that receives can be posted early.
 
     Executor.run -> Op.FORWARD   -> Stage.forward
-                    Op.BACKWARD  -> Stage.backward
+                    Op.BACKWARD  -> Stage.backward        or its halves, backward_inputs and backward_weights
                     Op.REDUCE    -> Reducer.finish        gradients of the replicas
                     Op.UPDATE    -> Stage.update -> optimizer.step()
                     Op.MIX       -> WeightMixer.mix       weights of the replicas
@@ -205,6 +205,8 @@ class Executor:
             Op.LOAD: self._load,
             Op.FORWARD: self._forward,
             Op.BACKWARD: self._backward,
+            Op.BACKWARD_INPUTS: self._backward_inputs,
+            Op.BACKWARD_WEIGHTS: self._backward_weights,
             Op.SEND_ACTIVATION: self._send,
             Op.RECV_ACTIVATION: self._receive,
             Op.SEND_GRADIENT: self._send,
@@ -349,6 +351,16 @@ class Executor:
         gradients = self.stage.backward(microbatch, buffers.gradients.pop(microbatch, ()), chunk=buffers.chunk)
         if not buffers.first:
             buffers.input_gradients[microbatch] = gradients
+
+    def _backward_inputs(self, action: Action) -> None:
+        _, microbatch, stage = action
+        buffers = self._buffers[stage]
+        gradients = self.stage.backward_inputs(microbatch, buffers.gradients.pop(microbatch, ()), chunk=buffers.chunk)
+        if not buffers.first:
+            buffers.input_gradients[microbatch] = gradients
+
+    def _backward_weights(self, action: Action) -> None:
+        self.stage.backward_weights(action.microbatch, chunk=self._buffers[action.stage].chunk)
 
     def _norm(self, action: Action) -> None:
         """Compute the global gradient norm, independently of the partition, by all-gathering per-parameter squares."""

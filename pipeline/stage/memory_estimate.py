@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 
-from pipeline.core.actions import Action, Op
+from pipeline.core.actions import BACKWARD_SHARES, Action, Op
 from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
 from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.schedules.orders import Schedule
@@ -54,6 +54,11 @@ class _HeldStage:
     def kept(self) -> int:
         """The bytes that one micro-batch holds from its forward to its backward."""
         return self.entering + sum(block.activation_bytes or 0 for block in self.blocks)
+
+    @property
+    def recorded(self) -> int:
+        """The bytes of the gradients that a split backward holds between its halves: about one per activation."""
+        return self.kept
 
     def backward(self, *, fresh: bool) -> Iterator[tuple[int, int]]:
         """Yield (gradient bytes, activation bytes) of one micro-batch during each block's backward, last block first.
@@ -156,21 +161,26 @@ def _candidate_peaks(
     held: dict[int, _HeldStage], schedule: Schedule, shape: PipelineSpec, worker: int, feed: range, recomputed: set[int]
 ) -> Iterator[tuple[Op, int, int]]:
     """Yield (operation, gradient bytes, activation bytes) at every point of the program that may be the peak."""
-    in_flight, with_gradients = Counter[int](), set[int]()
+    in_flight, postponed, with_gradients = Counter[int](), Counter[int](), set[int]()
     waiting = {stage: each.entering if stage in recomputed else each.kept for stage, each in held.items()}
     for action in updates_of(schedule, shape, worker, feed):
-        stage = action.stage_on(worker)
-        if action.op.traits.ends_graph:
-            in_flight[stage] -= 1
+        stage, traits = action.stage_on(worker), action.op.traits
+        if traits.makes_input_gradients or traits.ends_graph:
+            (in_flight if traits.makes_input_gradients else postponed)[stage] -= 1
         others = sum(waiting[each] * count for each, count in in_flight.items())
+        others += sum((held[each].kept + held[each].recorded) * count for each, count in postponed.items())
         other_gradients = sum(held[each].weights for each in with_gradients - {stage})
-        if action.op.traits.begins_graph:
+        if traits.begins_graph:
             yield action.op, sum(held[each].weights for each in with_gradients), others + held[stage].kept
             in_flight[stage] += 1
-        elif action.op.traits.ends_graph:
+        elif traits.makes_input_gradients or traits.ends_graph:
+            others += held[stage].recorded if action.op in BACKWARD_SHARES else 0
             for gradients, activations in held[stage].backward(fresh=stage not in with_gradients):
                 yield action.op, other_gradients + gradients, others + activations
-            with_gradients.add(stage)
+            if traits.ends_graph:
+                with_gradients.add(stage)
+            else:
+                postponed[stage] += 1
         elif action.op is Op.UPDATE:
             yield action.op, sum(held[each].weights for each in with_gradients), others
             with_gradients.clear()

@@ -32,6 +32,7 @@ from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import fill_missing, momenta, reset, state_keys
 from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
+from pipeline.stage.split_backward import backward_inputs
 from pipeline.stage.state_dict import BufferBackup, buffer_names, copied, floating_buffers, model_state
 from pipeline.stage.tied_weights import Tie, borrow
 from pipeline.stage.weights import Version, Weights, parameter_refs
@@ -181,19 +182,45 @@ class Stage:
         """
         local = self.chunks[chunk]
         entry = local.in_flight.pop(microbatch)
-        with self._weights_of(entry):  # for --recompute, and for torch.utils.checkpoint inside a block
-            if local.statistics is not None:
-                self._recompute(local, local.statistics, microbatch, entry)
-            outputs, given = self._roots(local, entry, gradients)
-            self.weights.lend_gradients(entry.version)
+        with self._accumulating(entry):
+            outputs, given = self._roots(local, microbatch, entry, gradients)
             if outputs:  # otherwise everything upstream is frozen
-                with GENERATOR_LOCK if self._recomputes else nullcontext():  # checkpoint rewinds the generators
+                with self._generators():
                     torch.autograd.backward(outputs, given)
-        self.weights.collect_gradients(entry.version)
         self.weights.release(entry.version)
-        if local.first:
-            return ()
-        return tuple(_gradient_of(tensor) for tensor in entry.inputs if tensor.requires_grad)
+        return _input_gradients(local, entry)
+
+    def backward_inputs(self, microbatch: int, gradients: Tensors = (), *, chunk: int = 0) -> Tensors:
+        """Like `backward`, but leave the weights' gradients to `backward_weights`, as far as they can wait."""
+        local = self.chunks[chunk]
+        entry = local.in_flight[microbatch]
+        with self._accumulating(entry):
+            outputs, given = self._roots(local, microbatch, entry, gradients)
+            if outputs:
+                with self._generators():
+                    entry.postponed = backward_inputs(outputs, given, [x for x in entry.inputs if x.requires_grad])
+        entry.outputs = ()
+        return _input_gradients(local, entry)
+
+    def backward_weights(self, microbatch: int, *, chunk: int = 0) -> None:
+        """Complete the backward that `backward_inputs` began."""
+        entry = self.chunks[chunk].in_flight.pop(microbatch)
+        if entry.postponed is not None:
+            with self._accumulating(entry):
+                entry.postponed.accumulate()
+        self.weights.release(entry.version)
+
+    @contextmanager
+    def _accumulating(self, entry: InFlight) -> Iterator[None]:
+        """Let a backward add to the gradients so far, through the weights that the micro-batch's forward used."""
+        with self._weights_of(entry):  # for --recompute, and for torch.utils.checkpoint inside a block
+            self.weights.lend_gradients(entry.version)
+            yield
+        self.weights.collect_gradients(entry.version)
+
+    def _generators(self) -> AbstractContextManager[Any]:
+        """Return the lock that a backward needs if it may run torch.utils.checkpoint, which rewinds the generators."""
+        return GENERATOR_LOCK if self._recomputes else nullcontext()
 
     @contextmanager
     def _weights_of(self, entry: InFlight) -> Iterator[None]:
@@ -207,7 +234,12 @@ class Stage:
             loan.gradient, leaf.grad = leaf.grad, None
             loan.install(loan.leaf)
 
-    def _roots(self, local: Chunk, entry: InFlight, gradients: Tensors) -> tuple[list[Tensor], list[Tensor | None]]:
+    def _roots(
+        self, local: Chunk, microbatch: int, entry: InFlight, gradients: Tensors
+    ) -> tuple[list[Tensor], list[Tensor | None]]:
+        """Return the outputs from which a backward starts, recomputed if necessary, and their gradients."""
+        if local.statistics is not None:
+            self._recompute(local, local.statistics, microbatch, entry)
         if local.criterion is not None:
             scale = self.scaler.scale
             if not entry.outputs[0].requires_grad:
@@ -515,6 +547,10 @@ def _decay_groups(weights: Weights, decay_norm_and_bias: bool) -> list[dict[str,
 
 def _leaf(tensor: Tensor) -> Tensor:
     return tensor.detach().requires_grad_() if is_differentiable(tensor) else tensor
+
+
+def _input_gradients(local: Chunk, entry: InFlight) -> Tensors:
+    return () if local.first else tuple(_gradient_of(tensor) for tensor in entry.inputs if tensor.requires_grad)
 
 
 def _gradient_of(tensor: Tensor) -> Tensor:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from math import inf
 
-from pipeline.core.actions import Action, Handlers, Op
+from pipeline.core.actions import BACKWARD_SHARES, Action, Handlers, Op
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock
 
 MAX_RUN_AHEAD_S = 0.01  # host time between two operations that the device's queue hides
@@ -24,7 +24,8 @@ class EmulatedDevice:
     """Stretches operations to the durations in `pace`. It is also the `Clock` of a simulated straggler."""
 
     def __init__(self, pace: Mapping[Op, float], clock: DeadlineClock) -> None:
-        self._pace, self._clock = pace, clock
+        halves = {op: share * pace[Op.BACKWARD] for op, share in BACKWARD_SHARES.items() if Op.BACKWARD in pace}
+        self._pace, self._clock = {**halves, **pace}, clock
         self._free_at = inf  # when the device finishes its queued work; unknown at first
 
     def wrap(self, handlers: Handlers) -> Handlers:

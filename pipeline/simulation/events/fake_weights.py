@@ -62,6 +62,12 @@ class FakeWeights:
         self.in_flight.remove(microbatch)
         return ()
 
+    def backward_inputs(self, microbatch: int, gradients: Tensors, **rest: Any) -> Tensors:
+        return ()
+
+    def backward_weights(self, microbatch: int, **rest: Any) -> None:
+        self.in_flight.remove(microbatch)
+
     def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
         """Return the gradient, shape (2,): the next step."""
         rng = draw(self._seed, *self._place, self.updates)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from itertools import count, cycle, islice, repeat
 from math import exp
+from operator import add
 from statistics import NormalDist, fmean
 from types import SimpleNamespace
 from typing import Protocol
@@ -20,7 +21,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from pipeline.core.actions import Action, Handlers, Op
+from pipeline.core.actions import BACKWARD_SHARES, Action, Handlers, Op
 from pipeline.core.peers import Peer
 from pipeline.core.stateless_rng import shuffled
 from pipeline.data.batch_assignment import BatchAssignment
@@ -115,6 +116,13 @@ class ConstantWeights(FakeWeights):
 
 def _in_turn(seconds: float | Sequence[float]) -> Iterator[float]:
     return cycle(seconds) if isinstance(seconds, Sequence) else repeat(seconds)
+
+
+def _durations(stage: Mapping[Op, float | Sequence[float]], op: Op) -> Iterator[float]:
+    """Return an operation's successive times on a stage; half of a backward takes its share, unless it was measured."""
+    if op in stage:
+        return _in_turn(stage[op])
+    return (BACKWARD_SHARES[op] * each for each in _in_turn(stage[Op.BACKWARD]))
 
 
 def _together(seconds: Iterable[float | Sequence[float]]) -> Iterator[float]:
@@ -251,9 +259,10 @@ class TimedWorker(VirtualWorker):
         """Return the successive durations of each timed operation, by stage of the model."""
         job, worker = self.job, self.place.stage
         stages = job.seconds_by_worker.get((self.place.pipeline, worker), job.seconds.get(self.place.host, ()))
-        found = {op: [_in_turn(stage[op]) for stage in stages] for op in SLOWED}
+        found = {op: [_durations(stage, op) for stage in stages] for op in SLOWED}
         for again in recomputed_stages(schedule_of(job.schedule), self.shape, worker) if job.recompute else ():
-            found[Op.BACKWARD][again] = _together([stages[again][Op.FORWARD], stages[again][Op.BACKWARD]])
+            for op in (Op.BACKWARD, Op.BACKWARD_INPUTS):
+                found[op][again] = map(add, _durations(stages[again], Op.FORWARD), found[op][again])
         if job.batch_shares:
             share = job.batch_shares[self.place.pipeline]
             found = {op: [(share * each for each in stage) for stage in seconds] for op, seconds in found.items()}

@@ -87,7 +87,9 @@ def test_one_registry_entry_adds_a_compressor(monkeypatch: pytest.MonkeyPatch) -
 def test_one_registry_entry_adds_a_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SCHEDULES, "toy", SCHEDULES["dp"])
     assert parse_resnet(["--pipeline", "toy"]).pipeline == "toy"
-    assert "{gpipe,1f1b,interleaved,pipedream,hetpipe,dp,toy}" in make_parser("resnet").format_help()
+    assert (
+        "{gpipe,1f1b,interleaved,zb-h1,zb-interleaved,pipedream,hetpipe,dp,toy}" in make_parser("resnet").format_help()
+    )
 
 
 def test_one_registry_entry_adds_a_dataset(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-from enum import Enum
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline.core.actions import Action, Op, Traits, parse, render
+from pipeline.core.actions import Action, Op, parse, render
 from pipeline.errors import UserError
 from pipeline.schedules.orders import SCHEDULES, compute_order, find_schedule
 from pipeline.schedules.passes import with_mixing, with_norm, with_reduce, with_transfers, with_updates
@@ -139,31 +138,17 @@ def test_each_stage_pair_between_two_workers_has_its_own_channel() -> None:
 def test_max_in_flight_is_counted_per_stage() -> None:
     shape = PipelineSpec(stages=4, microbatches=8)
     found = {name: [max_in_flight(SCHEDULES[name], shape, worker)[worker] for worker in range(4)] for name in FLUSHED}
-    assert found == {"gpipe": [8, 8, 8, 8], "1f1b": [4, 3, 2, 1], "interleaved": [4, 3, 2, 1]}
+    assert found == {name: [8, 8, 8, 8] if name == "gpipe" else [4, 3, 2, 1] for name in FLUSHED}
     several = PipelineSpec(stages=4, stages_per_worker=2, microbatches=8)
     assert max_in_flight(SCHEDULES["interleaved"], several, 1) == {1: 3, 3: 1}
     endless = PipelineSpec(stages=4)
     assert [max_in_flight(SCHEDULES["pipedream"], endless, worker)[worker] for worker in range(4)] == [4, 3, 2, 1]
 
 
-class Split(str, Enum):
-    """A backward split into input and weight gradients, as in zero-bubble schedules."""
-
-    traits: Traits
-
-    def __new__(cls, letters: str, traits: Traits) -> Split:
-        op = str.__new__(cls, letters)
-        op._value_, op.traits = letters, traits
-        return op
-
-    INPUTS = "BI", Traits(makes_input_gradients=True)
-    WEIGHTS = "BW", Traits(ends_graph=True)
-
-
 def test_passes_depend_on_op_traits_and_not_on_specific_ops() -> None:
     """A split backward needs no change to the passes."""
     shape = PipelineSpec(stages=3, norm=True)
-    order = [Action(op, 0) for op in (Op.FORWARD, Split.INPUTS, Split.WEIGHTS)]
+    order = [Action(op, 0) for op in (Op.FORWARD, Op.BACKWARD_INPUTS, Op.BACKWARD_WEIGHTS)]
     updated = with_updates(order, shape.ends_update)
     text = render(with_mixing(with_transfers(with_norm(with_reduce(updated)), 1, shape)))
     assert text == "RA0 F0 SA0 RG0 BI0 SG0 RO0 J0 BW0 R0 N0 U0 W0 X0"
