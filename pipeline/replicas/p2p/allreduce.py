@@ -35,7 +35,11 @@ class RoundSender(Protocol):
 
 
 class Round:
-    """The sends and receives of one member during one round."""
+    """The sends and receives of one member during one round.
+
+    Attributes:
+        generations: the members, in order, with their generations when the group was formed.
+    """
 
     def __init__(
         self,
@@ -47,9 +51,9 @@ class Round:
         *,
         stream: int = 0,
     ) -> None:
-        self._p2p, self._mailbox, self._number, self._deadline = p2p, mailbox, number, deadline
-        self._stream = stream
-        self._generations = members
+        self._p2p, self._mailbox, self.number, self.deadline = p2p, mailbox, number, deadline
+        self.stream = stream
+        self.generations = members
         self._members = tuple(members)
         self._place = self._members.index(p2p.pipeline)
         self._others = self._members[self._place + 1 :] + self._members[: self._place]  # staggers the first receiver
@@ -69,11 +73,10 @@ class Round:
         """Average by a reduce-scatter and an all-gather."""
         result = self._p2p.memory.like(x)
         chunks = dict(
-            zip(self._members, zip(_split(x, self._members), _split(result, self._members), strict=True), strict=True)
+            zip(self._members, zip(split(x, self._members), split(result, self._members), strict=True), strict=True)
         )
         for member in self._others:
-            key = PartKey(member, self._number, 2 * part + 1, self._stream)
-            self._mailbox.post(key, bytes_of(chunks[member][1]))
+            self.post(member, 2 * part + 1, chunks[member][1])
         self.send_pieces({member: [view_of(chunks[member][0])] for member in self._others}, 2 * part)
         mine, mean = chunks[self._p2p.pipeline]
         theirs = dict(zip(self._others, self.collect(self._others, 2 * part, mine), strict=True))
@@ -85,6 +88,10 @@ class Round:
                 target.copy_(received)
         return result
 
+    def post(self, sender: int, part: int, target: Tensor) -> None:
+        """Have a sender's part received straight into `target`, unless it has arrived already."""
+        self._mailbox.post(PartKey(sender, self.number, part, self.stream), bytes_of(target))
+
     def send_to_others(self, x: Tensor, part: int) -> None:
         self.send_pieces(dict.fromkeys(self._others, (view_of(x),)), part)
 
@@ -94,27 +101,27 @@ class Round:
 
     def _header(self, kind: FrameKind, part: int) -> Header:
         generation = self._mailbox.generation
-        return Header(kind, self._p2p.pipeline, generation, self._number, part, stream=self._stream)
+        return Header(kind, self._p2p.pipeline, generation, self.number, part, stream=self.stream)
 
     def collect(self, senders: Sequence[int], part: int, *like: Tensor) -> list[Tensor]:
         """Wait for a part from each sender, viewed with the dtype of `like` (one per sender, or one for all)."""
         return [
-            shaped_like(memory, like[at % len(like)], f"pipeline {sender} sent in round {self._number}")
+            shaped_like(memory, like[at % len(like)], f"pipeline {sender} sent in round {self.number}")
             for at, (sender, memory) in enumerate(zip(senders, self.collect_bytes(senders, part), strict=True))
         ]
 
     def collect_bytes(self, senders: Sequence[int], part: int) -> list[Tensor]:
         """Wait for a part from each sender, as (bytes,) uint8."""
-        keys = [PartKey(sender, self._number, part, self._stream) for sender in senders]
-        return self._mailbox.collect(keys, self._generations, deadline=self._deadline, probe=self._p2p.is_disconnected)
+        keys = [PartKey(sender, self.number, part, self.stream) for sender in senders]
+        return self._mailbox.collect(keys, self.generations, deadline=self.deadline, probe=self._p2p.is_disconnected)
 
     def peek(self, sender: int, part: int) -> Tensor | None:
         """Return a sender's part if it has arrived, leaving it for `collect_bytes`."""
-        return self._mailbox.peek(PartKey(sender, self._number, part, self._stream))
+        return self._mailbox.peek(PartKey(sender, self.number, part, self.stream))
 
     def check(self, senders: Iterable[int]) -> None:
         """Raise `GroupBroken` if one of these members is lost, or if a member has given the round up."""
-        self._mailbox.check([PartKey(sender, self._number, 0, self._stream) for sender in senders], self._generations)
+        self._mailbox.check([PartKey(sender, self.number, 0, self.stream) for sender in senders], self.generations)
 
     def abort_round(self, lost: int) -> None:
         """Tell the other members that pipeline `lost` broke the round, so that they stop waiting."""
@@ -126,8 +133,12 @@ class Round:
 
 
 def mean_of(parts: Sequence[Tensor], result: Tensor) -> Tensor:
-    """Write the mean of (n,) tensors to `result`: summed in order in at least float32, and rounded once."""
+    """Write the mean of (n,) tensors to `result`: summed in order in at least float32, and rounded once.
+
+    `result` may be the first or the second part.
+    """
     wide = result.dtype if result.dtype.itemsize >= 4 else torch.float32
+    exact_inverse = len(parts).bit_count() == 1  # then a multiplication gives the bits of the slower division
     for start in range(0, result.numel(), BLOCK):  # in blocks, so that the division finds the sum in the cache
         first, *rest = (part[start : start + BLOCK].to(wide) for part in parts)
         block = result[start : start + BLOCK]
@@ -135,13 +146,16 @@ def mean_of(parts: Sequence[Tensor], result: Tensor) -> Tensor:
         torch.add(first, rest[0], out=total)
         for part in rest[1:]:
             total += part
-        total /= len(parts)
+        if exact_inverse:
+            total *= 1 / len(parts)
+        else:
+            total /= len(parts)
         if total is not block:
             block.copy_(total)
     return result
 
 
-def _split(x: Tensor, members: Sequence[int]) -> list[Tensor]:
+def split(x: Tensor, members: Sequence[int]) -> list[Tensor]:
     """Split x into one chunk per member, of nearly equal sizes."""
     count = len(members)
     return [x[x.numel() * at // count : x.numel() * (at + 1) // count] for at in range(count)]

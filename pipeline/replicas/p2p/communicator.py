@@ -104,9 +104,17 @@ class Communicator(ABC):
     def _rpc_at(self, peer: Peer, address: str) -> AbstractContextManager[RpcConnection]:
         """Like `_rpc`, but open a single-use connection to an address that need not be a known peer's."""
 
-    def count_sent(self, nbytes: int) -> None:
-        """Add bytes of tensors that another carrier has sent to this replica's traffic."""
-        self._count(SentBytes(nbytes, nbytes))
+    def count_sent(self, nbytes: int, *, metadata: int = 0) -> None:
+        """Add bytes of tensors and of `metadata` that another carrier has sent to this replica's traffic."""
+        self._count(SentBytes(nbytes + metadata, nbytes))
+
+    def generation_of(self, peer: Peer) -> int:
+        """Return the newest known generation of a peer, or of this replica."""
+        return self._mailbox.generation if peer == self.pipeline else self._mailbox.generation_of(peer)
+
+    def is_gone(self, peer: Peer) -> bool:
+        """Whether a peer, or this replica, was declared lost, has left, or has a broken connection."""
+        return self._mailbox.is_gone(peer)
 
     def _count(self, sent: SentBytes) -> None:
         self.sent = self.sent.plus(sent)
