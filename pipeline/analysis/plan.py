@@ -32,13 +32,13 @@ from pipeline.settings import Settings
 from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.simulation.perf.prediction import predict_job
 from pipeline.sync.config import ReplicaConfig
+from pipeline.train.layout_costs import ASYNCHRONOUS_SYNCS, strategy_of
 from pipeline.train.profiling.memory_check import memory_table, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
 
 SIMULATE_S = 15.0  # time budget for simulating all proposals
 SHOWN = 5
 UPDATES = 80  # per pipeline: enough that start-up and drain matter little
-ASYNCHRONOUS_SYNCS = ("preduce", "adpsgd", "dist_async")  # synchronisers that do not wait for the slowest replica
 LinkModel = Callable[[str, str], LinkSpeed]
 REPLACED = ("--placement", "--partition", "--pipeline", "--microbatches", "--profile", "--sync")
 
@@ -132,6 +132,7 @@ def build_problem(
         input_bytes=input_bytes(settings, first.conditions.inputs, first.data),
         tied=tied_size(model),
         recompute=settings.recompute,
+        accumulate=settings.accumulate,
         message_s=message_s,
         ordered=may_use_nccl(settings) and any(device.kind == "gpu" for device, _ in devices),
     )
@@ -160,7 +161,7 @@ def _strategies(settings: Settings, argv: Sequence[str], measured: set[int], *, 
     )
     compatible = tuple(
         replace(
-            strategy,
+            strategy_of(_with_strategy(settings, strategy)),
             footprint=sync_footprint(_with_strategy(settings, strategy), devices, moments=num_moments(settings)),
         )
         for strategy in strategies

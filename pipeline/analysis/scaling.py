@@ -7,9 +7,9 @@ from dataclasses import replace
 from math import inf
 from time import perf_counter
 
-from pipeline.analysis.stage_costs import CLONE_SEPARATOR
 from pipeline.errors import UserError
 from pipeline.placement import Device, Placement
+from pipeline.planning.links import CLONE_SEPARATOR
 from pipeline.settings import Settings
 from pipeline.sync.registry import SYNCHRONISERS
 

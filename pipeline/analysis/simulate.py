@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from pipeline.analysis.scaling import scaling_curves
-from pipeline.analysis.stage_costs import StageCosts, emulated_costs, kind_of, profiled_costs
+from pipeline.analysis.stage_costs import StageCosts, emulated_costs, profiled_costs
 from pipeline.cli import GivenOptionsParser, parse_bert, parse_resnet
 from pipeline.core.config.base import FIT
 from pipeline.core.config.training import PlacementConfig
@@ -30,6 +30,7 @@ from pipeline.hetero.load import read_profile
 from pipeline.hetero.slowdowns import Slowdowns, check_places
 from pipeline.models.profile_file import Profile, read_profile_file
 from pipeline.placement import Place, Placement
+from pipeline.planning.links import link_between
 from pipeline.replicas.elastic_collectives import make_job_rules
 from pipeline.report.plots import draw_scaling
 from pipeline.schedules.orders import schedule_of
@@ -49,8 +50,6 @@ from pipeline.train.profiling.memory_check import num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
 
 STEPS = 100  # simulated updates, unless --max-steps is given
-INTRA_HOST_LINK = LinkSpeed(1e-4, 2e9)  # default within a host
-INTER_HOST_LINK = LinkSpeed(2e-4, 1.25e9)  # default between hosts: 10 Gbit/s
 
 
 def simulate(
@@ -162,15 +161,7 @@ def _read_profile_file(settings: Settings, given: Path | None) -> Profile | None
 
 def link_speed(settings: PlacementConfig, profile: Profile | None, source: str, to: str) -> LinkSpeed:
     """Return the speed of the link between two hosts: from the profile, else --bandwidth, else a default."""
-    hosts = (kind_of(source), kind_of(to))
-    known = source == to or hosts[0] != hosts[1]  # the profile has no link between a host and its clone
-    link = profile.link(*hosts) if profile is not None and known else None
-    if link is not None:
-        largest_bytes = max(link.sizes[-1], 1 << 20)
-        return LinkSpeed(link.seconds[0], largest_bytes / max(1e-9, link.time_s(largest_bytes) - link.seconds[0]))
-    if source == to:
-        return INTRA_HOST_LINK
-    return INTER_HOST_LINK if settings.bandwidth is None else LinkSpeed(INTER_HOST_LINK.latency_s, settings.bandwidth)
+    return LinkSpeed(*link_between(source, to, profile=profile, bandwidth=settings.bandwidth))
 
 
 def build_job(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,19 +19,20 @@ from pipeline.errors import UserError
 from pipeline.hetero.emulator.spec import parse_emulate
 from pipeline.models import make_model
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.partition import choose_partition, stage_ranges
+from pipeline.models.partition import choose_partition, needs_profile, stage_ranges
 from pipeline.models.profile_file import BlockCost, Profile, ProfiledData, SharedCores, TiedSize, shapes_of
 from pipeline.models.profiler import tied_size
 from pipeline.models.registry import find_model, numbers_of, stem_for
 from pipeline.placement import Placement
+from pipeline.planning.links import profiled_host
 from pipeline.schedules.config import ScheduleConfig
 from pipeline.schedules.pipeline_spec import TieLink
 from pipeline.settings import Settings
 from pipeline.stage.memory_estimate import bytes_by_link
+from pipeline.train.layout_costs import layout_costs
 from pipeline.train.plan import microbatch_size
 
 EMULATED_BYTES = 8  # per sample sent between two emulated stages
-CLONE_SEPARATOR = "+"  # host w0+1 is a clone of w0
 Seconds = Mapping[Op, float]  # forward and backward per micro-batch, update per step
 
 
@@ -100,12 +100,12 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
     """
     model = check_model(settings, profile)
     several, rows = settings.num_stages_per_worker, placement.rows_per_stage
-    bandwidth = settings.bandwidth or math.inf
-    counts = choose_partition(
-        model, settings.partition, rows, profile.costs, bandwidth_bytes_per_s=bandwidth, stages_per_worker=several
-    )
+    if needs_profile(model, settings.partition, rows, stages_per_worker=several):
+        counts = layout_costs(settings, placement, profile, tied_size(model)).balanced()
+    else:
+        counts = choose_partition(model, settings.partition, rows, stages_per_worker=several)
     measured = {device.host: device for device in reversed(profile.all_devices)}
-    profile_of_host = {host: measured.get(kind_of(host), profile.all_devices[0]) for host in placement.hosts}
+    profile_of_host = {host: measured.get(profiled_host(host), profile.all_devices[0]) for host in placement.hosts}
     for device in (profile.all_devices[0], *profile_of_host.values()):
         _check_batch(settings, device.conditions.batch)
     ranges = stage_ranges(counts)
@@ -121,11 +121,6 @@ def profiled_costs(settings: Settings, placement: Placement, profile: Profile) -
         tied=tied_size(model),
         recompute=settings.recompute,
     )
-
-
-def kind_of(host: str) -> str:
-    """Return the profiled host that `host` is, or is a clone of."""
-    return host.partition(CLONE_SEPARATOR)[0]
 
 
 def stage_seconds(blocks: Sequence[BlockCost]) -> Seconds:

@@ -47,6 +47,7 @@ class BlockCost:
         workspace_bytes: further temporary memory, including gradients. None if the file does not have it.
         largest_bytes: the size of the largest parameter.
         update_s: the optimiser step for the block's parameters, once per update.
+        frozen_bytes: the part of `parameter_bytes` that is not trained, and so not averaged. None if there is none.
     """
 
     name: str
@@ -58,6 +59,7 @@ class BlockCost:
     workspace_bytes: int | None = None
     largest_bytes: int = 0
     update_s: float = 0.0
+    frozen_bytes: int | None = None
 
 
 @dataclass(frozen=True)
@@ -390,4 +392,5 @@ def _read_cost(raw: Any, where: str) -> BlockCost:
         cost.optional_count("workspace_bytes"),
         cost.optional_count("largest_bytes") or 0,
         cost.number("update_s", most=MAX_SECONDS) if "update_s" in cost else 0.0,
+        frozen_bytes=cost.optional_count("frozen_bytes"),
     )

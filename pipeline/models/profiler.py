@@ -225,7 +225,10 @@ def guessed_sizes(model: LayeredModel, *, batch: int) -> list[BlockCost]:
 
 def _sizes(name: str, module: nn.Module, outputs: Tensors, kept: int, more: int | None) -> BlockCost:
     each = [_bytes([parameter]) for parameter in module.parameters()]
-    return BlockCost(name, 0.0, 0.0, _bytes(outputs), sum(each), kept, more, max(each, default=0))
+    frozen = _bytes(parameter for parameter in module.parameters() if not parameter.requires_grad)
+    return BlockCost(
+        name, 0.0, 0.0, _bytes(outputs), sum(each), kept, more, max(each, default=0), frozen_bytes=frozen or None
+    )
 
 
 def _update_s(

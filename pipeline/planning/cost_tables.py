@@ -1,9 +1,11 @@
 """The cost of every possible stage as arrays: entry [i, j] is for the blocks i to j - 1.
 
-      j  0   1   2   3        seconds per batch on a device:
-i 0      ∞   2   5   6          steps x a micro-batch's forward and backward, or its messages if they take longer,
-  1      ∞   ∞   3   4          or the time to average the weights (the max of PipeDream, section 3.1);
-  2      ∞   ∞   ∞   1          ∞ if the stage does not fit into the device's memory
+      j  0   1   2   3        seconds per batch on a device, the longest of (as in PipeDream, section 3.1):
+i 0      ∞   2   5   6          its work: forwards and backwards, the optimiser step and, on a CPU, the averaging;
+  1      ∞   ∞   3   4          its messages to the neighbouring stages; its exchange with the other replicas.
+  2      ∞   ∞   ∞   1        ∞ if the stage does not fit into the device's memory
+
+This is the cost model of both `heturun plan` and the automatic partition.
 """
 
 from __future__ import annotations
@@ -17,9 +19,8 @@ from numpy.typing import NDArray
 
 from pipeline.core.memory_footprint import NO_FOOTPRINT
 from pipeline.planning.problem import Assignment, Problem, Strategy, free_links
-from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
-from pipeline.schedules.program import peak_versions, updates_of
+from pipeline.schedules.program import peak_versions, recomputed_stages, updates_of
 
 Floats = NDArray[np.float64]
 Indices = NDArray[np.int64]
@@ -31,6 +32,7 @@ class CostTables:
 
     Attributes:
         seconds: (kind, i, j) per micro-batch; ∞ unless i < j.
+        updates: (kind, i, j) seconds of the optimiser step, per batch.
         weights, kept: (i, j) bytes of the parameters, and of the activations kept for the backward.
         entering: (i,) bytes of a micro-batch's input to block i; 0 after the last block.
         memory_limit: (kind,) bytes.
@@ -50,6 +52,12 @@ class CostTables:
         lent = [each for each in problem.tied if not each.frozen]
         self._lent = _spans([sum(each.nbytes for each in lent if each.owner == block.name) for block in blocks])
         self._borrowed = _spans([sum(each.nbytes for each in lent if each.borrower == block.name) for block in blocks])
+        self._forwards = np.stack([_spans([b.forward_s for b in kind.costs[parts]]) for kind in problem.kinds])
+        updates = np.stack([_spans([b.update_s for b in kind.costs[parts]]) for kind in problem.kinds])
+        self.updates: Floats = updates / problem.accumulate
+        self._trained = self.weights - self._borrowed - _spans([block.frozen_bytes or 0 for block in blocks])
+        self._exchanges = 1 / (problem.accumulate * strategy.local_steps)  # per batch
+        self._recomputed: dict[int, set[int]] = {}
         self.memory_limit = np.array([kind.memory_bytes for kind in problem.kinds])
         self._lines: dict[tuple[str, str], tuple[float, float]] = {}
         self._needs: dict[tuple[int, bool], Floats] = {}
@@ -77,22 +85,62 @@ class CostTables:
         shape = PipelineSpec(stages=stages, microbatches=self.strategy.microbatches)
         return [_held_by(self.strategy, shape, worker) for worker in range(stages)]
 
+    def passes(self, stage: int, stages: int) -> Floats:
+        """Return (kind, i, j) seconds per batch of a stage's forwards and backwards, with recomputation and bubble."""
+        again = self.problem.recompute and stage in self._recomputed_of(stages)
+        return (self.seconds + self._forwards if again else self.seconds) * self.strategy.steps(stages)
+
+    def averaging(self, replicas: int) -> Floats:
+        """Return (kind, i, j) seconds per batch that a device spends on averaging instead of computing."""
+        rates = np.array([kind.reduce_bytes_per_s for kind in self.problem.kinds])
+        found: Floats = self._ring_bytes(replicas) * self._exchanges / rates[:, None, None]
+        return found
+
+    def busy(self, stage: int, stages: int, *, replicas: int) -> Floats:
+        """Return (kind, i, j) seconds per batch of all that a stage does on its device."""
+        return self.passes(stage, stages) + self.updates + self.averaging(replicas)
+
+    def _recomputed_of(self, stages: int) -> set[int]:
+        if stages not in self._recomputed:
+            strategy, schedule = self.strategy, self.strategy.definition
+            shape = PipelineSpec(
+                stages=stages, stages_per_worker=strategy.stages_per_worker, microbatches=strategy.microbatches
+            )
+            self._recomputed[stages] = {
+                stage for worker in range(shape.workers) for stage in recomputed_stages(schedule, shape, worker)
+            }
+        return self._recomputed[stages]
+
+    def _ring_bytes(self, replicas: int) -> Floats:
+        """Return the (i, j) bytes that each replica sends in a ring all-reduce: 2 (P - 1) / P of what it trains."""
+        return self._trained * (2 * (replicas - 1) / replicas)
+
     def stage_times(self, assignment: Assignment) -> Floats:
         """Return (stage, i, j, pipeline) seconds per batch on the assigned devices, with their links."""
-        stages, devices = len(assignment), self.problem.devices
+        return self._stage_times(assignment, distinct=False)
+
+    def slowest_times(self, assignment: Assignment) -> Floats:
+        """Return (stage, i, j): the maximum of `stage_times` over the pipelines, of which there may be thousands."""
+        found: Floats = self._stage_times(assignment, distinct=True).max(3)
+        return found
+
+    def _stage_times(self, assignment: Assignment, *, distinct: bool) -> Floats:
+        """Return `stage_times`; with `distinct`, only for one of the pipelines that have equal devices and links."""
+        stages, replicas, devices = len(assignment), len(assignment[0]), self.problem.devices
         hosts = [[devices[number][0].host for number in row] for row in assignment]
         kinds = np.array([[devices[number][1] for number in row] for row in assignment])
-        times = self.seconds[kinds]  # (stage, pipeline, i, j)
-        if self.problem.message_s is not free_links:
-            messages = self._message_times(hosts)  # (boundary, pipeline, block behind it)
-            times = np.maximum(times, messages[:-1, :, :, None])
-            times = np.maximum(times, messages[1:, :, None, :])
-        times = times * self.strategy.steps(stages)
+        messages = self._message_times(hosts) * self.strategy.steps(stages)  # (boundary, pipeline, block behind it)
+        if distinct:
+            alike = {(kinds[:, each].tobytes(), messages[:, each].tobytes()): each for each in range(replicas)}
+            kinds, messages = kinds[:, list(alike.values())], messages[:, list(alike.values())]
+        times = np.stack([self.busy(stage, stages, replicas=replicas)[row] for stage, row in enumerate(kinds)])
+        times = np.maximum(times, messages[:-1, :, :, None])  # (stage, pipeline, i, j)
+        times = np.maximum(times, messages[1:, :, None, :])
         if self.problem.message_s is not free_links:
             times = np.maximum(times, self._exchange_times(hosts)[:, None])
         memory_limit = self.memory_limit[kinds]
         if np.isfinite(memory_limit).any():
-            needs = self.needs(stages, replicas=len(assignment[0]))[:, None]
+            needs = self.needs(stages, replicas=replicas)[:, None]
             times = np.where(needs <= memory_limit[:, :, None, None], times, np.inf)
         by_cut: Floats = np.moveaxis(times, 1, 3)
         return by_cut
@@ -104,29 +152,42 @@ class CostTables:
         """
         links = [list(zip(row, following, strict=True)) for row, following in pairwise(hosts)]
         sharing = Counter(link for row in links for link in row if link[0] != link[1])
-        times = {link: self._sent(*link, self.entering * max(1, sharing[link])) for row in links for link in row}
+        least = self.entering / self.problem.stage_bytes_per_s
+        times = {
+            link: np.maximum(least, self._sent(*link, self.entering * max(1, sharing[link])))
+            for link in {link for row in links for link in row}
+        }
         nothing = [np.zeros_like(self.entering)] * len(hosts[0])
         return np.array([nothing, *([times[link] for link in row] for row in links), nothing])
 
     def _exchange_times(self, hosts: Sequence[Sequence[str]]) -> Floats:
-        """Return (stage, i, j) seconds of a ring all-reduce: each replica sends 2 (P - 1) / P of its weights."""
+        """Return (stage, i, j) seconds per batch for which a ring all-reduce occupies its slowest link."""
         replicas = len(hosts[0])
-        if replicas == 1:
+        if replicas == 1 or self.strategy.compressed:
             return np.zeros((len(hosts), *self.weights.shape))
         rings = [{(row[at - 1], row[at]) for at in range(replicas)} for row in hosts]
         sharing = Counter(link for ring in rings for link in ring if link[0] != link[1])
-        share = self.weights * (2 * (replicas - 1) / replicas)
-        times = {link: self._sent(*link, share * max(1, sharing[link])) for ring in rings for link in ring}
-        return np.stack([np.max([times[link] for link in ring], axis=0) for ring in rings])
+        share = self._ring_bytes(replicas)
+        lines = [{(self._line(*link), max(1, sharing[link])) for link in ring} for ring in rings]
+        slowest = [np.max([_on_line(line, share * users) for line, users in ring], axis=0) for ring in lines]
+        found: Floats = np.stack(slowest) * self._exchanges
+        return found
 
     def _sent(self, source: str, to: str, num_bytes: Floats) -> Floats:
-        """Return the transfer times of these sizes. The link model is linear, so two samples determine it."""
+        """Return the transfer times of these sizes."""
+        return _on_line(self._line(source, to), num_bytes)
+
+    def _line(self, source: str, to: str) -> tuple[float, float]:
+        """Return a link's seconds for the first byte and per byte. Its model is linear, so two samples determine it."""
         if (source, to) not in self._lines:
             first, large = self.problem.message_s(source, to, 1), self.problem.message_s(source, to, LARGE_BYTES)
             self._lines[source, to] = first, max(0.0, large - first) / LARGE_BYTES
-        first, per_byte = self._lines[source, to]
-        found: Floats = np.where(num_bytes > 0, first + per_byte * num_bytes, 0.0)
-        return found
+        return self._lines[source, to]
+
+
+def _on_line(line: tuple[float, float], num_bytes: Floats) -> Floats:
+    first, per_byte = line
+    return np.where(num_bytes > 0, first + per_byte * num_bytes, 0.0)
 
 
 def _spans(values: Sequence[float], empty: float = 0.0) -> Floats:
@@ -150,7 +211,7 @@ def _before(size: int) -> NDArray[np.bool_]:
 
 def _held_by(strategy: Strategy, shape: PipelineSpec, worker: int) -> tuple[int, int]:
     batches = -(-2 * shape.stages // shape.microbatches)  # until the pipe is full
-    order = list(updates_of(SCHEDULES[strategy.schedule], shape, worker, range(batches * shape.microbatches)))
+    order = list(updates_of(strategy.definition, shape, worker, range(batches * shape.microbatches)))
     in_flight = accumulate(action.op.traits.begins_graph - action.op.traits.ends_graph for action in order)
     return peak_versions(order), max(in_flight)
 

@@ -35,6 +35,7 @@ def kinds_of(
             costs={each: _scaled(like, max(1, batch // each), speed) for each in sorted(parts)},
             memory_bytes=_memory(offer, like, offers),
             cores=None if offer.name else like[0].cores,
+            is_cpu=not offer.name and like[0].conditions.device == CPU,
         )
         kinds += [] if kind in kinds else [kind]
         # A cluster file may omit a host's GPUs; a profile measured there shows them.

@@ -122,16 +122,25 @@ def _deduplicate(order: Indices, ends: Indices, used: Indices, times: Floats) ->
 
 
 def balanced_partition(times: Floats) -> tuple[int, ...] | None:
-    """Return the stage ends that minimise the slowest stage, from times (stage, i, j); None if none is finite."""
-    best, came = np.full(times.shape[1], np.inf), []
+    """Return the stage ends that minimise the slowest stage, from times (stage, i, j); None if none is finite.
+
+    Ties are broken in favour of the most even partition, which has the least sum of squared stage times.
+    """
+    slowest, _ = _best_partition(times, np.maximum)
+    if not np.isfinite(slowest):
+        return None
+    return _best_partition(np.where(times <= slowest, times**2, np.inf), np.add)[1]
+
+
+def _best_partition(costs: Floats, join: Callable[[Floats, Floats], Floats]) -> tuple[float, tuple[int, ...]]:
+    """Minimise the `join` (maximum or sum) of the stages' costs (stage, i, j); return it and the stage ends."""
+    best, came = np.full(costs.shape[1], np.inf), []
     best[0] = 0.0
-    for stage in times:
-        through = np.maximum(best[:, None], stage)
+    for stage in costs:
+        through = join(best[:, None], stage)
         came.append(through.argmin(0))
         best = through.min(0)
-    if not np.isfinite(best[-1]):
-        return None
     ends = [len(best) - 1]
     for before in came[:0:-1]:
         ends.append(int(before[ends[-1]]))
-    return tuple(ends[::-1])
+    return float(best[-1]), tuple(ends[::-1])

@@ -29,8 +29,8 @@ class FreeAssignment:
         kinds = Counter(kind for _, kind in problem.devices)
         self._available = np.array([sum(kinds[kind] for kind in group) for group in self._groups])
         self._choices = np.array(list(multisets(pipelines, self._available.tolist())), np.int64)
-        seconds = np.stack([tables.seconds[group].max(0) for group in self._groups])
-        self._times = seconds * tables.strategy.steps(stages)  # (group, i, j)
+        seconds = tables.busy(stages - 1, stages, replicas=pipelines)  # no stage recomputes less than the last
+        self._times = np.stack([seconds[group].max(0) for group in self._groups])  # (group, i, j)
 
     def best(self, *, above: float, max_pairs: int) -> StageChain | None:
         """Return the fastest choice for every stage, or None if it is not faster than `above`."""

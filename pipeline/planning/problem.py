@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from math import inf
 
 from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
 from pipeline.models.profile_file import BlockCost, SharedCores, TiedSize
 from pipeline.placement import Device
-from pipeline.schedules.orders import SCHEDULES
+from pipeline.schedules.orders import Schedule, schedule_of
 
 MessageTime = Callable[[str, str, float], float]  # (from this host, to that one, bytes) -> seconds
+CPU_REDUCE_BYTES_PER_S = 2e9  # unless a profile has measured it
 
 
 def free_links(source: str, to: str, num_bytes: float) -> float:
@@ -27,12 +29,21 @@ class DeviceKind:
         costs: the number of micro-batches per batch -> each block's cost.
         memory_bytes: inf if unknown.
         cores: the slowdown of CPU workers that share a host.
+        is_cpu: averaging with other replicas takes time from the forwards and backwards.
     """
 
     name: str
     costs: Mapping[int, tuple[BlockCost, ...]]
     memory_bytes: float = inf
     cores: SharedCores | None = None
+    is_cpu: bool = False
+
+    @property
+    def reduce_bytes_per_s(self) -> float:
+        """The bytes of an all-reduce that cost the device a second; inf if it computes meanwhile."""
+        if self.cores is not None:
+            return self.cores.reduce_bytes_per_s
+        return CPU_REDUCE_BYTES_PER_S if self.is_cpu else inf
 
     @property
     def batch_s(self) -> float:
@@ -49,6 +60,8 @@ class Strategy:
         shared: gradients are reduced before each update, so all pipelines run at the speed of the slowest. Otherwise
             their speeds add up.
         footprint: the synchroniser's memory, if there are replicas.
+        local_steps: the updates from one exchange between replicas to the next.
+        compressed: the exchange sends so little that links do not limit it.
     """
 
     schedule: str
@@ -56,18 +69,26 @@ class Strategy:
     synchroniser: str
     shared: bool
     footprint: Footprint = NO_FOOTPRINT
+    local_steps: int = 1
+    compressed: bool = False
+    stages_per_worker: int = 1
+
+    @cached_property
+    def definition(self) -> Schedule:
+        """The schedule itself, which may be a plug-in."""
+        return schedule_of(self.schedule)
 
     @property
     def parts(self) -> int | None:
         """The value of --microbatches, or None if the schedule does not split batches."""
-        return self.microbatches if SCHEDULES[self.schedule].splits_batches else None
+        return self.microbatches if self.definition.splits_batches else None
 
     def steps(self, stages: int) -> int:
         """Return a batch's time in units of the slowest stage's time per micro-batch.
 
         That is M if the pipeline stays full, and M + S - 1 if it is flushed after each batch (Huang et al., 2019).
         """
-        flushed = SCHEDULES[self.schedule].splits_batches
+        flushed = self.definition.splits_batches
         return self.microbatches + (stages - 1) * flushed
 
 
@@ -80,6 +101,8 @@ class Problem:
         moments: the optimiser's state tensors per parameter.
         input_bytes: of a whole batch at the first stage.
         recompute: whether micro-batches in flight keep only their inputs.
+        accumulate: the batches per update.
+        stage_bytes_per_s: a limit on every link between two stages, also inside a host.
     """
 
     kinds: tuple[DeviceKind, ...]
@@ -89,7 +112,9 @@ class Problem:
     input_bytes: int = 0
     tied: tuple[TiedSize, ...] = ()
     recompute: bool = False
+    accumulate: int = 1
     message_s: MessageTime = free_links
+    stage_bytes_per_s: float = inf
     ordered: bool = False  # stages may send over NCCL, whose launch order receives messages ahead of their use
 
     @property

@@ -2,25 +2,28 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, muted
-from pipeline.errors import attempt
-from pipeline.models.partition import choose_partition, needs_profile, partition_table
-from pipeline.models.profile_file import BlockCost, profile_of, save_profile
+from pipeline.errors import UserError, attempt
+from pipeline.models.partition import choose_partition, needs_profile
+from pipeline.models.profile_file import Profile, profile_of, save_profile
+from pipeline.models.profiler import conditions_of, tied_size
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
+from pipeline.train.checkpointing.resume import checkpoint_partition
 from pipeline.train.checkpointing.store import check_empty
+from pipeline.train.layout_costs import layout_costs
 from pipeline.train.output_paths import Output, check_outputs_writable, rank_outputs
-from pipeline.train.plan import Task, plan_run
+from pipeline.train.plan import AMP, Task, microbatch_size, plan_run
 from pipeline.train.profiling.measure import device_costs, quick_block_costs
 from pipeline.train.profiling.profile_cache import ProfileCache
 
 logger = get_logger(__name__, rank_zero_only=True)
+
+BALANCED_BY = ("partition", "profile", "bandwidth", "pipeline", "microbatches", "accumulate", "recompute")  # settings
 
 
 def resolve_partition(
@@ -50,14 +53,38 @@ def static_partition(settings: Settings, task: Task, world: World) -> tuple[int,
 
 
 def balanced_partition(settings: Settings, task: Task, world: World, *, profile: ProfileCache) -> tuple[int, ...]:
-    """Balance the stages by --profile, which is written if it is missing, or by a quick measurement; log the table."""
-    if profile.path is not None and profile.costs() is None:
+    """Balance the stages by --profile, which is written if it is missing, or by a quick measurement; log the table.
+
+    A resumed run keeps its checkpoint's partition, on which the results of asynchronous schedules depend.
+    """
+    if profile.path is not None and profile.read() is None:
         check_outputs_writable([Output("profile", profile.path, "whole file")], rank=world.rank, host=world.host)
         save_profile(profile.path, profile_of([device_costs(settings, task, world.device, world.host)]))
-    costs = profile.costs() or quick_block_costs(settings, task, world.device)
-    counts = _partition_by(costs, settings, task, world)
-    logger.info(partition_table(costs, counts, bandwidth_bytes_per_s=settings.bandwidth or math.inf))
+    if (kept := _resumed_partition(settings, task, world)) is not None:
+        logger.info("the partition is the checkpoint's")
+        return kept
+    measured = profile.read() or _quick_profile(settings, task, world)
+    costs = layout_costs(settings, world.placement, measured, tied_size(task.model))
+    counts = costs.balanced()
+    logger.info(costs.table(counts))
     return counts
+
+
+def _quick_profile(settings: Settings, task: Task, world: World) -> Profile:
+    batch, autocast = microbatch_size(settings), AMP[settings.amp]
+    conditions = conditions_of(task.model, batch=batch, device=world.device, autocast=autocast)
+    return Profile(conditions, quick_block_costs(settings, task, world.device))
+
+
+def _resumed_partition(settings: Settings, task: Task, world: World) -> tuple[int, ...] | None:
+    """Return the partition of the checkpoint to resume, if it was balanced for as many stages and the same options."""
+    directory = settings.resume_directory
+    stored = None if directory is None else attempt(lambda: checkpoint_partition(directory))
+    if stored is None or isinstance(stored, UserError):  # resuming reports it
+        return None
+    (counts, before), now = stored, settings.to_values()
+    fits = len(counts) == world.num_stages * settings.num_stages_per_worker and sum(counts) == len(task.model.blocks)
+    return counts if fits and all(before.get(name) == now[name] for name in BALANCED_BY) else None
 
 
 def _check_and_balance(
@@ -65,8 +92,8 @@ def _check_and_balance(
 ) -> tuple[int, ...]:
     """Raise the errors that do not depend on the partition first, since measuring may take minutes."""
     world = collectives.world
-    equal_costs = [BlockCost(block.name, 1.0, 1.0, 0, 0) for block in task.model.blocks]
-    counts = _partition_by(equal_costs, settings, task, world)
+    blocks, stages = len(task.model.blocks), world.num_stages * settings.num_stages_per_worker
+    counts = tuple((blocks + stage) // stages for stage in range(stages))
     with muted():
         plan_run(settings, task, counts, pipelines=world.num_pipelines, elastic=collectives.is_elastic)
     outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
@@ -74,14 +101,3 @@ def _check_and_balance(
     if settings.checkpoint is not None and settings.resume_directory is None:
         check_empty(Path(settings.checkpoint))
     return balanced_partition(settings, task, world, profile=profile)
-
-
-def _partition_by(costs: Sequence[BlockCost], settings: Settings, task: Task, world: World) -> tuple[int, ...]:
-    return choose_partition(
-        task.model,
-        settings.partition,
-        world.rows_per_stage,
-        costs,
-        bandwidth_bytes_per_s=settings.bandwidth or math.inf,
-        stages_per_worker=settings.num_stages_per_worker,
-    )

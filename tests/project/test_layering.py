@@ -48,7 +48,7 @@ LAYERS: dict[str, str] = {
     "replicas": "core placement sync coordination cluster stage transport data report",
     "train": (
         "core placement settings cluster schedules models transport coordination sync data stage hetero report "
-        "timelines replicas datasets"
+        "timelines replicas datasets planning"
     ),
     "cli": "*",
     "compat": "*",

@@ -125,6 +125,18 @@ def checkpoint_settings(directory: str) -> dict[str, Any]:
     return migrate_settings(dcp.read_values(dcp.latest(directory))["settings"])
 
 
+def checkpoint_partition(directory: str) -> tuple[tuple[int, ...], dict[str, Any]]:
+    """Return the blocks per stage of the newest checkpoint in `directory`, if it records them, and its settings.
+
+    Raises:
+        UserError: there is no readable checkpoint.
+    """
+    from pipeline.train.checkpointing import dcp
+
+    values = dcp.read_values(dcp.latest(directory))
+    return tuple(values.get("partition", ())), migrate_settings(values["settings"])
+
+
 def resume_invariants(settings: Settings) -> dict[str, Any]:
     """Return the values of `MUST_MATCH`, normalised so that an explicit default equals an omitted option."""
     values = {name: getattr(settings, name) for name in MUST_MATCH}

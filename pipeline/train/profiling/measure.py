@@ -121,9 +121,7 @@ def device_costs(settings: Settings, task: Task, device: torch.device, host: str
 
 def device_passes(settings: Settings, task: Task, device: torch.device, host: str) -> list[DeviceCosts]:
     """Return the costs that each of several passes through the model measures on this device."""
-    once, optimizer = _one_pass(settings, task, device), make_optimizer_factory(settings)
-    if optimizer is not GradientStash:  # else servers make the updates
-        once = partial(once, make_step=lambda parameters: build_optimizer(optimizer, parameters).step)
+    once = _one_pass(settings, task, device)
     passes = measure_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
     conditions = conditions_of(task.model, batch=microbatch_size(settings), device=device, autocast=AMP[settings.amp])
     dtypes = tuple(str(tensor.dtype).removeprefix("torch.") for tensor in task.model.sample(1))
@@ -153,18 +151,21 @@ def combine_measurements(workers: Sequence[Sequence[DeviceCosts]], *, reduce_byt
 
 
 def quick_block_costs(settings: Settings, task: Task, device: torch.device) -> tuple[BlockCost, ...]:
-    """Measure only forwards and backwards, briefly, since a job is waiting for its partition."""
+    """Measure the blocks briefly, since a job is waiting for its partition."""
     once = _one_pass(settings, task, device)
     return average_passes(measure_passes(lambda number: once(), clock=perf_counter, most=QUICK_PASSES, for_s=QUICK_S))
 
 
 def _one_pass(settings: Settings, task: Task, device: torch.device) -> Callable[..., list[BlockCost]]:
     """Return a function that profiles all blocks once; measuring their sizes warms them up."""
-    batch = microbatch_size(settings)
-    return partial(
+    batch, optimizer = microbatch_size(settings), make_optimizer_factory(settings)
+    once = partial(
         profile_blocks, task.model, batch=batch, device=device, clock=perf_counter, repeats=3, warmup=0,
         autocast=AMP[settings.amp], loss=task.first_loss(batch, device),
     )  # fmt: skip
+    if optimizer is GradientStash:  # servers make the updates
+        return once
+    return partial(once, make_step=lambda parameters: build_optimizer(optimizer, parameters).step)
 
 
 def rounds(places: Sequence[tuple[str, str]]) -> list[list[int]]:

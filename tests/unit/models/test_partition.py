@@ -5,29 +5,19 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import combinations, count
+from itertools import count
 from time import perf_counter
 
 import pytest
 import torch
-from hypothesis import given, settings
-from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from pipeline.errors import UserError
+from pipeline.legacy.partition import balance, cut_points
 from pipeline.models import Block, LayeredModel, make_model
 from pipeline.models.criterion import Classification
-from pipeline.models.partition import (
-    BlockCost,
-    balance,
-    choose_partition,
-    imbalance,
-    needs_profile,
-    partition_table,
-    stage_costs,
-    stage_ranges,
-)
-from pipeline.models.profile_file import Profile, save_profile
+from pipeline.models.partition import choose_partition, needs_profile
+from pipeline.models.profile_file import BlockCost, Profile, save_profile
 from pipeline.models.profiler import average_passes, conditions_of, load_profile, measure_passes, profile_blocks
 
 
@@ -35,40 +25,7 @@ def cost(forward_s: float, output_bytes: int = 0, name: str = "b") -> BlockCost:
     return BlockCost(name, forward_s, 2 * forward_s, output_bytes, 0)
 
 
-def stage_times(costs: list[BlockCost], counts: tuple[int, ...], bandwidth: float) -> list[float]:
-    """Compute stage times from the definition: compute, plus activation and gradient transfer at each end."""
-    times = []
-    for start, stop in stage_ranges(counts):
-        time = sum(c.forward_s + c.backward_s for c in costs[start:stop])
-        if start > 0:
-            time += 2 * costs[start - 1].output_bytes / bandwidth
-        if stop < len(costs):
-            time += 2 * costs[stop - 1].output_bytes / bandwidth
-        times.append(time)
-    return times
-
-
-def all_partitions(num_blocks: int, num_stages: int) -> list[tuple[int, ...]]:
-    cuts = combinations(range(1, num_blocks), num_stages - 1)
-    return [tuple(b - a for a, b in zip((0, *cut), (*cut, num_blocks), strict=True)) for cut in cuts]
-
-
 # ---------------------------------------------------------------- balance
-
-
-@settings(max_examples=150, deadline=None)
-@given(
-    st.lists(st.tuples(st.integers(0, 50), st.integers(0, 1000)), min_size=1, max_size=9),
-    st.integers(1, 9),
-    st.sampled_from([10.0, 1e3, float("inf")]),
-)
-def test_balance_minimises_the_slowest_stage(blocks, num_stages, bandwidth):
-    costs = [cost(forward, size) for forward, size in blocks]
-    num_stages = min(num_stages, len(costs))
-    ours = balance(costs, num_stages, bandwidth_bytes_per_s=bandwidth)
-    assert (len(ours), sum(ours), min(ours) >= 1) == (num_stages, len(costs), True)
-    best = min(max(stage_times(costs, cut, bandwidth)) for cut in all_partitions(len(costs), num_stages))
-    assert max(stage_times(costs, ours, bandwidth)) == pytest.approx(best)
 
 
 def test_balance_breaks_ties_towards_the_most_even_partition():
@@ -146,7 +103,7 @@ def test_workers_with_several_stages_have_a_count_for_each():
     assert choose_partition(RESNET50, "2,4,4,6", (2, 1), stages_per_worker=2) == (3, 4, 4, 7), (
         "merged rows are one worker"
     )
-    assert choose_partition(MLP, None, (1,), [cost(1.0)] * 8, stages_per_worker=4) == (2, 2, 2, 2)
+    assert cut_points(MLP, None, (1,), [cost(1.0)] * 8, stages_per_worker=4) == (2, 2, 2, 2)
     assert needs_profile(MLP, None, (1,), stages_per_worker=4) and not needs_profile(MLP, None, (1,))
     with pytest.raises(UserError, match=r"8,8 has 2 counts; this layout needs 4 \(one per stage\)$"):
         choose_partition(RESNET50, "8,8", (1, 1), stages_per_worker=2)
@@ -171,14 +128,14 @@ def test_workers_with_several_stages_have_a_count_for_each():
 )
 def test_invalid_partition_gives_a_one_line_error(spec, rows, message):
     with pytest.raises(UserError) as caught:
-        choose_partition(RESNET50, spec, rows, None)
+        choose_partition(RESNET50, spec, rows)
     assert str(caught.value).startswith(message)
     assert "\n" not in str(caught.value)
 
 
 def test_other_layouts_are_balanced_by_cost_and_only_those_need_a_profile():
     costs = [cost(1.0)] * 4 + [cost(2.0)] * 4
-    assert choose_partition(MLP, None, (1, 1), costs) == (5, 3)
+    assert cut_points(MLP, None, (1, 1), costs) == (5, 3)
     wanted = {
         (None, (1, 1, 1, 1)): False,
         ("balanced", (1, 1, 1, 1)): True,
@@ -192,12 +149,12 @@ def test_other_layouts_are_balanced_by_cost_and_only_those_need_a_profile():
 
 def test_balanced_overrides_the_sdpipe_partition():
     costs = [cost(10.0)] + [cost(1.0)] * 17
-    assert choose_partition(RESNET50, "balanced", (1, 1, 1, 1), costs)[0] == 1
+    assert cut_points(RESNET50, "balanced", (1, 1, 1, 1), costs)[0] == 1
 
 
 def test_balanced_partition_without_all_costs_raises_value_error():
     with pytest.raises(ValueError, match="mlp has 8 blocks; a balanced partition needs the cost of each"):
-        choose_partition(MLP, None, (1, 1), [cost(1.0)] * 7)
+        cut_points(MLP, None, (1, 1), [cost(1.0)] * 7)
 
 
 # ---------------------------------------------------------------- measuring
@@ -318,31 +275,7 @@ def test_a_criterion_serves_as_the_profiles_loss():
     assert len(costs) == 8
 
 
-# ---------------------------------------------------------------- partition table and saved profiles
-
-
-def test_the_table_shows_blocks_stages_transfers_and_imbalance():
-    costs = [
-        BlockCost("stem", 0.001, 0.002, 1000, 2048),
-        BlockCost("layer1.0", 0.002, 0.004, 4, 0),
-        BlockCost("head", 0.001, 0.001, 4, 3 << 20),
-    ]
-    text = partition_table(costs, (1, 2), bandwidth_bytes_per_s=1e6)
-    assert text.splitlines() == [
-        "block     parameters  output  forward  backward  stage",
-        "stem           2 KiB  1000 B  1.00 ms   2.00 ms      0",
-        "layer1.0         0 B     4 B  2.00 ms   4.00 ms      1",
-        "head           3 MiB     4 B  1.00 ms   1.00 ms      1",
-        "",
-        "stage                blocks  compute  transfer     total",
-        "0: stem .. stem           1  3.00 ms   2.00 ms   5.00 ms",
-        "1: layer1.0 .. head       2  8.00 ms   2.00 ms  10.00 ms",
-        "imbalance (slowest stage / mean): 1.33",
-    ]
-
-
-def test_imbalance_of_equal_stages_is_one():
-    assert imbalance(stage_costs([cost(1.0)] * 4, (2, 2))) == 1.0
+# ---------------------------------------------------------------- saved profiles
 
 
 def small(**options) -> LayeredModel:

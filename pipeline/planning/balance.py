@@ -1,0 +1,90 @@
+"""The automatic partition: balance the stages of a given layout by the planner's cost model (`cost_tables.py`).
+
+A pipeline's throughput is that of its slowest stage. As in PipeDream (Narayanan et al., 2019, section 3.1), dynamic
+programming finds the partition whose slowest stage is fastest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from pipeline.core.io.formatting import numeric_table
+from pipeline.models.partition import block_rows, milliseconds, stage_ranges
+from pipeline.planning.cost_tables import CostTables
+from pipeline.planning.dp_partition import balanced_partition
+from pipeline.planning.problem import Assignment, Problem
+
+
+@dataclass(frozen=True)
+class StageCost:
+    """The seconds per batch of the stage from block `first` to block `last`.
+
+    Attributes:
+        compute_s: forwards and backwards, with a flushed schedule's bubble.
+        transfer_s: how much longer the stage takes because its links cannot keep up.
+        update_s, averaging_s: the optimiser step, and the device's work to average with the other replicas.
+    """
+
+    first: str
+    last: str
+    compute_s: float
+    transfer_s: float
+    update_s: float = 0.0
+    averaging_s: float = 0.0
+
+    @property
+    def total_s(self) -> float:
+        return self.compute_s + self.update_s + self.averaging_s + self.transfer_s
+
+
+class LayoutCosts:
+    """The cost of every partition of one layout, under the problem's only strategy.
+
+    Args:
+        assignment: a row for each stage of the model; a worker with several stages appears in several rows.
+    """
+
+    def __init__(self, problem: Problem, assignment: Assignment) -> None:
+        (strategy,) = problem.strategies
+        self._tables, self._assignment = CostTables(problem, strategy), assignment
+        self._times = self._tables.slowest_times(assignment)
+        self._blocks = problem.kinds[0].costs[strategy.microbatches]
+
+    def balanced(self) -> tuple[int, ...]:
+        """Return the blocks per stage that minimise the time of the slowest stage; there must be enough blocks."""
+        ends = balanced_partition(self._times)
+        assert ends is not None, "memory is unlimited"
+        return tuple(end - start for start, end in zip((0, *ends), ends, strict=False))
+
+    def stages(self, counts: Sequence[int]) -> tuple[StageCost, ...]:
+        """Return the cost of each stage of a partition, on the slowest of its devices."""
+        tables, found = self._tables, []
+        averaging = tables.averaging(len(self._assignment[0]))
+        for stage, (i, j) in enumerate(stage_ranges(counts)):
+            parts = np.stack([tables.passes(stage, len(counts)), tables.updates, averaging], axis=-1)[:, i, j]
+            kinds = {tables.problem.devices[number][1] for number in self._assignment[stage]}
+            compute_s, update_s, averaging_s = max((parts[kind].tolist() for kind in kinds), key=sum)
+            transfer_s = max(0.0, float(self._times[stage, i, j]) - compute_s - update_s - averaging_s)
+            names = self._blocks[i].name, self._blocks[j - 1].name
+            found.append(StageCost(*names, compute_s, transfer_s, update_s, averaging_s))
+        return tuple(found)
+
+    def table(self, counts: Sequence[int]) -> str:
+        """Format the measured blocks, and the time per batch of the stages made of them, as plain-text tables."""
+        owner = ["stage", *(str(stage) for stage, count in enumerate(counts) for _ in range(count))]
+        blocks = [(*row, stage) for row, stage in zip(block_rows(self._blocks), owner, strict=True)]
+        stages, rows = self.stages(counts), [("stage", "blocks", "compute", "update", "averaging", "transfer", "total")]
+        for number, (each, count) in enumerate(zip(stages, counts, strict=True)):
+            seconds = each.compute_s, each.update_s, each.averaging_s, each.transfer_s, each.total_s
+            rows.append((f"{number}: {each.first} .. {each.last}", str(count), *map(milliseconds, seconds)))
+        summary = f"imbalance (slowest stage / mean): {imbalance(stages):.2f}"
+        return f"{numeric_table(blocks)}\n\n{numeric_table(rows)}\n{summary}"
+
+
+def imbalance(stages: Sequence[StageCost]) -> float:
+    """Return the slowest stage's time divided by the mean: 1 is perfect, 2 means that stages idle half the time."""
+    total = sum(stage.total_s for stage in stages)
+    return max(stage.total_s for stage in stages) * len(stages) / total if total > 0 else 1.0

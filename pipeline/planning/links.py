@@ -1,0 +1,27 @@
+"""The speed of the link between two hosts: as profiled, as given by --bandwidth, or a default."""
+
+from __future__ import annotations
+
+from pipeline.models.profile_file import Profile
+
+CLONE_SEPARATOR = "+"  # host w0+1 is a clone of w0
+INTRA_HOST_LINK = (1e-4, 2e9)  # default latency in seconds, and bytes per second
+INTER_HOST_LINK = (2e-4, 1.25e9)  # 10 Gbit/s
+
+
+def profiled_host(host: str) -> str:
+    """Return the profiled host that `host` is, or is a clone of."""
+    return host.partition(CLONE_SEPARATOR)[0]
+
+
+def link_between(source: str, to: str, *, profile: Profile | None, bandwidth: float | None) -> tuple[float, float]:
+    """Return a link's latency and bytes per second: from the profile, else `bandwidth`, else a default."""
+    hosts = (profiled_host(source), profiled_host(to))
+    known = source == to or hosts[0] != hosts[1]  # the profile has no link between a host and its clone
+    link = profile.link(*hosts) if profile is not None and known else None
+    if link is not None:
+        largest_bytes = max(link.sizes[-1], 1 << 20)
+        return link.seconds[0], largest_bytes / max(1e-9, link.time_s(largest_bytes) - link.seconds[0])
+    if source == to:
+        return INTRA_HOST_LINK
+    return INTER_HOST_LINK if bandwidth is None else (INTER_HOST_LINK[0], bandwidth)

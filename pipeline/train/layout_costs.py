@@ -1,0 +1,80 @@
+"""Describe a run to the planner's cost model. Training, --dry-run, `heturun simulate` and `heturun plan` all do so."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from math import inf
+
+from pipeline.models.profile_file import DeviceCosts, Profile, TiedSize
+from pipeline.placement import Placement
+from pipeline.planning.balance import LayoutCosts
+from pipeline.planning.device_types import CPU
+from pipeline.planning.links import link_between, profiled_host
+from pipeline.planning.problem import DeviceKind, Problem, Strategy
+from pipeline.schedules.pipeline_spec import worker_of
+from pipeline.settings import Settings
+from pipeline.sync.registry import SYNCHRONISERS, resolve_local_steps
+
+ASYNCHRONOUS_SYNCS = ("preduce", "adpsgd", "dist_async")  # synchronisers that do not wait for the slowest replica
+
+
+def strategy_of(settings: Settings) -> Strategy:
+    """Return the schedule and the synchroniser of a run."""
+    name = settings.synchroniser
+    known = SYNCHRONISERS.get(name)
+    return Strategy(
+        settings.pipeline,
+        settings.num_microbatches,
+        name,
+        shared=name not in ASYNCHRONOUS_SYNCS,
+        local_steps=resolve_local_steps(name, settings.local_steps) if known is not None and known.local else 1,
+        compressed=settings.compressor is not None or (known is not None and known.compresses),
+        stages_per_worker=settings.num_stages_per_worker,
+    )
+
+
+def layout_costs(settings: Settings, placement: Placement, profile: Profile, tied: Sequence[TiedSize]) -> LayoutCosts:
+    """Return the costs of the partitions of a run on this layout.
+
+    A host that the profile has not measured under the conditions of its first device is taken to be like that device.
+    """
+    measured = {host: _measured_on(host, profile) for host in placement.hosts}
+    distinct = list(dict.fromkeys(measured.values()))
+    kind_of = {host: distinct.index(each) for host, each in measured.items()}
+    strategy, workers, pipelines = strategy_of(settings), placement.num_stages, placement.num_pipelines
+
+    def message_s(source: str, to: str, num_bytes: float) -> float:
+        latency_s, bytes_per_s = link_between(source, to, profile=profile, bandwidth=settings.bandwidth)
+        return latency_s + num_bytes / bytes_per_s
+
+    problem = Problem(
+        kinds=tuple(
+            DeviceKind(
+                name=each.conditions.device,
+                costs={strategy.microbatches: each.costs},
+                cores=each.cores,
+                is_cpu=each.conditions.device == CPU,
+            )
+            for each in distinct
+        ),
+        devices=tuple((device, kind_of[device.host]) for row in placement.stages for device in row),
+        strategies=(strategy,),
+        tied=tuple(tied),
+        recompute=settings.recompute,
+        accumulate=settings.accumulate,
+        message_s=message_s,
+        stage_bytes_per_s=settings.bandwidth or inf,
+    )
+    rows = [tuple(range(worker * pipelines, (worker + 1) * pipelines)) for worker in range(workers)]
+    stages = range(workers * settings.num_stages_per_worker)
+    return LayoutCosts(problem, tuple(rows[worker_of(stage, workers)] for stage in stages))
+
+
+def _measured_on(host: str, profile: Profile) -> DeviceCosts:
+    first = profile.all_devices[0]
+    for each in profile.all_devices:
+        alike = replace(each.conditions, device=first.conditions.device) == first.conditions
+        if each.host == profiled_host(host) and alike and len(each.costs) == len(first.costs):
+            return each
+    return first
