@@ -179,6 +179,7 @@ def build_job(
         settings = with_macrobatch(settings, pipelines=pipelines)
     if settings.pipeline == "dp" and workers > 1:
         raise UserError(f"--pipeline dp needs a layout of one stage; {placement.name} has {workers}")
+    schedule_of(settings.pipeline).check_microbatches(settings.num_microbatches, workers=workers)
     hosts = tuple(tuple(device.host for device in row) for row in placement.stages)
     elastic = settings.elastic and (pipelines > 1 or settings.synchroniser in SERVED)
     hetero, sync = _hetero(settings, placement, elastic=elastic), make_synchroniser(settings)
@@ -205,6 +206,7 @@ def build_job(
         hetero=hetero,
         rules=rules,
         norm=settings.clip_grad_norm is not None or settings.amp == "fp16",
+        lagged_norm=settings.lags_norm(workers),
         seed=settings.seed,
         seconds=costs.seconds,
         recompute=costs.recompute,

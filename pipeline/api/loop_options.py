@@ -27,7 +27,7 @@ def check_loop_options(options: Options) -> None:
     for name, remedy in REMEDIES.items():
         if name in options.given and (name != "accumulate" or settings.accumulate > 1):
             raise UserError(f"{option(name)} has no effect in a loop of your own; {remedy}, or use heturun.fit")
-    if not schedule_of(settings.pipeline).splits_batches:
+    if not schedule_of(settings.pipeline).flushes:
         raise UserError(
             f"--pipeline {settings.pipeline} does not flush after a batch, so pipe.step could not return its loss; "
             "choose 1f1b, gpipe or interleaved, or use heturun.fit"

@@ -99,6 +99,11 @@ class Op(str, Enum):
     REDUCE = "R", Traits(meets="replicas", waits=True, box=_REDUCE_BOX)
     # compute the global gradient norm with the other workers of this pipeline
     NORM = "N", Traits(meets="pipeline", waits=True, box=_REDUCE_BOX)
+    # the same without a barrier: send this worker's norm, and some updates later wait until all have sent theirs
+    SEND_NORM = "SN"
+    RECV_NORM = "RN", Traits(meets="pipeline", waits=True, box=_REDUCE_BOX)
+    KEEP_WEIGHTS = "K"  # forwards use the weights of this moment from here on, even after an update
+    DROP_WEIGHTS = "D"  # forwards use the newest weights again
     # wait until the staleness bound lets this micro-batch start, and load the weights that it needs
     PACE = "C", Traits(waits=True, box=Box("wait for the clock", "#f0e442"))
     JOIN = "J"  # request an averaging group; the reply is needed after the update

@@ -88,8 +88,13 @@ class Strategy:
 
         That is M if the pipeline stays full, and M + S - 1 if it is flushed after each batch (Huang et al., 2019).
         """
-        flushed = self.definition.splits_batches
-        return self.microbatches + (stages - 1) * flushed
+        return self.microbatches + (stages - 1) * self.definition.flushes
+
+    def most_stages(self, available: int) -> int:
+        """Return how many of `available` stages the schedule can use."""
+        if self.schedule == "dp":
+            return 1
+        return min(available, self.microbatches) if self.definition.delayed else available
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -47,7 +47,7 @@ class ElasticReplicas:
         begin: resets the synchroniser to the current weights.
         on_rejoin: called whenever this pipeline has joined a running job.
         timeout_s: how long to keep trying to copy a replica's state.
-        per_replica_momentum: whether the optimiser's state differs between replicas.
+        per_replica_momentum: whether the state of the optimiser, or of lagged clipping, differs between replicas.
         follows_team_leader: whether it rejoins as a copy of its team's first pipeline, which waits for it.
         interruptible: whether segments may end early, for unscheduled checkpoints.
         now, pause: the clock and its sleep; the simulators replace them.

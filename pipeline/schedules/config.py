@@ -10,11 +10,12 @@ from pipeline.core.options.flags import flag
 from pipeline.core.plugins import is_plugin
 from pipeline.core.registry import FilteredNames
 from pipeline.errors import UserError
-from pipeline.schedules.orders import SCHEDULES
+from pipeline.schedules.orders import SCHEDULES, schedule_of
 
 SPLITTING = FilteredNames(SCHEDULES, lambda schedule: schedule.splits_batches)  # into micro-batches, with one update
 INTERLEAVING = FilteredNames(SCHEDULES, lambda schedule: schedule.interleaves)
 ZERO_BUBBLE = FilteredNames(SCHEDULES, lambda schedule: schedule.splits_backward)
+FLUSHING = FilteredNames(SCHEDULES, lambda schedule: schedule.flushes)
 DEFAULT_MICROBATCHES = 4
 STALE_SCHEDULES = ("pipedream", "hetpipe")
 RISKY_STALENESS = 3  # updates between a forward and its backward on the first stage
@@ -37,6 +38,12 @@ class ScheduleConfig(TrainingConfig):
         "update BatchNorm's running statistics per micro-batch, or once per batch",
         choices=("microbatch", "deferred"),
     )
+    norm_rule: str | None = flag(
+        None,
+        "whether --clip-grad-norm and --amp fp16 wait for all stages' gradient norms, or use the other stages' from S "
+        "updates before (default: lagged under asynchronous schedules, unless the resumed run was exact)",
+        choices=("exact", "lagged"),
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -56,10 +63,26 @@ class ScheduleConfig(TrainingConfig):
                 f"--stages-per-worker {self.stages_per_worker} with --pipeline {self.pipeline}: a worker holds one "
                 "stage there; choose interleaved or zb-interleaved"
             )
-        if self.batchnorm == "deferred" and not may_split:
+        if self.pipeline in FLUSHING:
+            self._refuse_lagged_norm()
+        if self.batchnorm == "deferred" and not (self.pipeline in FLUSHING or is_plugin(self.pipeline)):
             raise UserError(
                 f"--batchnorm deferred with --pipeline {self.pipeline}: it gathers the statistics of "
-                "a batch's micro-batches; choose gpipe or 1f1b"
+                "a batch's micro-batches between two flushes; choose gpipe or 1f1b"
+            )
+
+    def lags_norm(self, workers: int) -> bool:
+        """Return whether a gradient norm, if one is needed, follows the lagged rule; one worker's is always exact."""
+        if schedule_of(self.pipeline).flushes:
+            self._refuse_lagged_norm()
+            return False
+        return self.norm_rule != "exact" and workers > 1
+
+    def _refuse_lagged_norm(self) -> None:
+        if self.norm_rule == "lagged":
+            raise UserError(
+                f"--norm-rule lagged with --pipeline {self.pipeline}, whose stages wait for each other after every "
+                "batch anyway; leave it out, or choose pipedream or 2bw"
             )
 
     @property

@@ -40,6 +40,7 @@ class _OrderedWorker:
     actions: Program
     at: Action | None = None
     busy_until: int = 0
+    norm_sent: int = -1  # the micro-batch of its last lagged norm
     queued: dict[int, list[str]] = field(default_factory=dict)  # peer -> channels of messages not yet launched
     arrived: Counter[Partner] = field(default_factory=Counter)  # launched messages that it has not yet used
     peak_arrived: Counter[Partner] = field(default_factory=Counter)
@@ -52,6 +53,8 @@ class _OrderedWorker:
     def step(self) -> Iterator[WorkerAction]:
         """Emit the current action, and only then read the next one."""
         assert self.at is not None
+        if self.at.op is Op.SEND_NORM:
+            self.norm_sent = self.at.microbatch
         yield self.number, self.at
         self.at = next(self.actions, None)
 
@@ -137,8 +140,13 @@ class _VirtualPipeline:
         for worker in free:
             if meeting:
                 yield from worker.step()
-            while not worker.must_launch and _takes_no_time(worker.at) and not _meets_pipeline(worker.at):
+            while not worker.must_launch and _takes_no_time(worker.at) and not self._waits_for_norm(worker.at):
                 yield from worker.step()
+
+    def _waits_for_norm(self, action: Action | None) -> bool:
+        if action is not None and action.op is Op.RECV_NORM:
+            return any(worker.norm_sent < action.microbatch for worker in self.workers)
+        return _meets_pipeline(action)
 
     def _compute(self, free: list[_OrderedWorker]) -> Iterator[WorkerAction]:
         for worker in [each for each in free if each.at is not None and not each.must_launch]:
@@ -149,7 +157,8 @@ class _VirtualPipeline:
 
 
 def _meets_pipeline(action: Action | None) -> bool:
-    return action is not None and action.op.traits.meets == "pipeline"
+    """Return whether all workers must be at this action at once."""
+    return action is not None and action.op.traits.meets == "pipeline" and action.op is not Op.RECV_NORM
 
 
 def _takes_no_time(action: Action | None) -> bool:

@@ -39,10 +39,11 @@ class Schedule:
 
     Attributes:
         order: (worker, `PipelineSpec`, micro-batch numbers) -> that worker's forwards and backwards.
-        splits_batches: whether it splits each batch into micro-batches, and flushes the pipeline after it.
+        splits_batches: whether it splits each batch into micro-batches, with one update for all of them.
         doc: a one-line description.
         interleaves: whether a worker may hold several stages.
         splits_backward: whether it computes the gradients of inputs and weights in separate actions.
+        delayed: whether a batch uses the weights from before the previous update, in place of a flush.
     """
 
     name: str
@@ -51,6 +52,20 @@ class Schedule:
     doc: str
     interleaves: bool = False
     splits_backward: bool = False
+    delayed: bool = False
+
+    @property
+    def flushes(self) -> bool:
+        """Whether the pipeline runs empty after every batch, so that no gradient is stale."""
+        return self.splits_batches and not self.delayed
+
+    def check_microbatches(self, microbatches: int, *, workers: int) -> None:
+        """Raise `UserError` if delayed weights cannot keep `workers` busy with this many micro-batches per batch."""
+        if self.delayed and microbatches < workers:
+            raise UserError(
+                f"--pipeline {self.name} with {microbatches} micro-batches on {workers} stages: two weight versions "
+                f"need at least one micro-batch per stage; give --microbatches {workers} or more"
+            )
 
 
 def gpipe(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
@@ -122,6 +137,13 @@ SCHEDULES: dict[str, Schedule] = {
             pipedream,
             False,
             "PipeDream (Narayanan et al., 2019): asynchronous 1F1B with weight stashing; no bubble, stale gradients",
+        ),
+        Schedule(
+            "2bw",
+            pipedream,
+            True,
+            "PipeDream-2BW (Narayanan et al., 2021): no bubble, two weight versions, gradients one update late",
+            delayed=True,
         ),
         Schedule(
             "hetpipe",

@@ -157,11 +157,11 @@ def with_transfers(order: Iterable[Action], worker: int, spec: PipelineSpec) -> 
 def with_borrowed_weights(order: Iterable[Action], owner: Iterable[Action], link: int = 0) -> Program:
     """Add the borrower's side of a tied-weight link: send gradients at every update, and receive new weights.
 
-    Each forward must use the weight version that the owner's forward used, which is found by counting the updates in
-    `owner`, the owner's order. With several stages per worker, the two n-th forwards may be of different micro-batches,
-    but they are of the same batch.
+    Each forward must use the weight version that the owner's forward used, which is found by following `owner`, the
+    owner's order. With several stages per worker, the two n-th forwards may be of different micro-batches, but they are
+    of the same batch.
     """
-    forwards = _updates_before_each_forward(owner)
+    forwards = _version_of_each_forward(owner)
     taken = 0
     updates: list[int] = []
     for action in order:
@@ -177,10 +177,13 @@ def with_borrowed_weights(order: Iterable[Action], owner: Iterable[Action], link
         yield Action(Op.RECV_TIED_WEIGHT, microbatch, link or None)
 
 
-def _updates_before_each_forward(order: Iterable[Action]) -> Iterator[int]:
-    updates = 0
+def _version_of_each_forward(order: Iterable[Action]) -> Iterator[int]:
+    """Yield the number of updates that each forward's weights include."""
+    updates, kept = 0, None
     for action in order:
         if action.op is Op.UPDATE:
             updates += 1
+        elif action.op is Op.KEEP_WEIGHTS:
+            kept = updates
         elif action.op.traits.begins_graph:
-            yield updates
+            yield updates if kept is None else kept

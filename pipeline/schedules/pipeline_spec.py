@@ -50,6 +50,7 @@ class PipelineSpec:
         first_come: whether groups form from the replicas that are ready at the same time.
         paced: whether a staleness gate precedes every forward.
         norm: whether the global gradient norm is computed before every update.
+        lagged_norm: whether that norm takes the other workers' parts from `workers` updates before, without waiting.
         ties: the links that carry tied parameters; `tie` is shorthand for a single one.
         ordered: whether all device transfers are launched in one shared order (`launch_order.py`).
     """
@@ -66,6 +67,7 @@ class PipelineSpec:
     first_come: bool = False
     paced: bool = False
     norm: bool = False
+    lagged_norm: bool = False
     tie: TieLink | None = None
     ties: tuple[TieLink, ...] = ()
     ordered: bool = False

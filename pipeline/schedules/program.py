@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from pipeline.core.actions import Action, Op
+from pipeline.schedules.asynchronous import with_delayed_weights, with_lagged_norm
 from pipeline.schedules.launch_order import launch_order, most_received_ahead, with_exchanges
 from pipeline.schedules.orders import Program, Schedule, one_forward_one_backward
 from pipeline.schedules.passes import (
@@ -30,7 +31,8 @@ from pipeline.schedules.pipeline_spec import Partner, PipelineSpec
 
 def updates_of(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterable[int]) -> Program:
     """Return one worker's forwards, backwards and updates, without any communication."""
-    return with_updates(schedule.order(worker, spec, feed), spec.ends_update, stages=spec.stages_per_worker)
+    order = with_updates(schedule.order(worker, spec, feed), spec.ends_update, stages=spec.stages_per_worker)
+    return with_delayed_weights(order, spec.ends_update) if schedule.delayed else order
 
 
 def program(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterable[int]) -> Program:
@@ -79,7 +81,7 @@ def _unordered(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterab
     if spec.replicas > 1:
         order = with_reduce(order)
     if spec.norm:
-        order = with_norm(order)
+        order = with_lagged_norm(order, spec.workers) if spec.lagged_norm else with_norm(order)
     order = with_transfers(order, worker, spec)
     if spec.paced:
         order = with_pacing(order)
@@ -133,15 +135,18 @@ def recomputed_stages(schedule: Schedule, spec: PipelineSpec, worker: int) -> se
 
 
 def peak_versions(order: Iterable[Action]) -> int:
-    """Return the peak number of weight versions on a worker: those of micro-batches in flight, and the newest."""
+    """Return the peak number of weight versions on a worker: those in flight, a kept one, and the newest."""
     current, peak = 0, 1
+    kept: list[int] = []  # at most one
     version_of: dict[tuple[int, int | None], int] = {}
     for op, microbatch, stage in order:
         if op.traits.begins_graph:
-            version_of[microbatch, stage] = current
+            version_of[microbatch, stage] = min([*kept, current])
+        elif op is Op.KEEP_WEIGHTS:
+            kept = [current]
         elif op.traits.ends_graph:
             del version_of[microbatch, stage]
         elif op is Op.UPDATE:
             current += 1
-            peak = max(peak, len({*version_of.values(), current}))
+            peak = max(peak, len({*version_of.values(), *kept, current}))
     return peak

@@ -1,7 +1,8 @@
 """Run programs against each other on a virtual clock, to detect deadlocks (all costs 0) or to predict a timeline.
 
 These are the programs that the executor runs. Sends never block; a receive waits for its message; a reduction waits for
-the same reduction on every replica; a gradient norm waits for all workers of its pipeline.
+the same reduction on every replica; a gradient norm waits for all workers of its pipeline, and a lagged
+one until all have sent it.
 
 Programs for NCCL run under the strictest model, `blocking`: a message moves only in an exchange, which blocks both
 workers until both reach it, and a backward that starts an all-reduce blocks until all replicas have started it.
@@ -85,8 +86,8 @@ class _Run:
 
     def _join_collective(self, worker: _Runner, action: Action) -> float | None:
         arrived = self.collectives.setdefault(collective_key(worker.place, action), {})
-        early = self.early and action.op is Op.REDUCE
-        if not early:  # otherwise it arrived when it opened the reduction
+        early = action.op is Op.RECV_NORM or (self.early and action.op is Op.REDUCE)
+        if not early:  # otherwise it arrived when it sent its norm, or opened the reduction
             arrived[worker.place] = worker.clock
         if not all(place in arrived for place in participants(worker.place, action, self.workers)):
             return None
@@ -118,6 +119,9 @@ class _Run:
             key = collective_key(worker.place, action._replace(op=Op.REDUCE))
             self.collectives.setdefault(key, {})[worker.place] = start
         worker.clock = start + self.cost(*worker.place, action)
+        if action.op is Op.SEND_NORM:
+            key = collective_key(worker.place, action._replace(op=Op.RECV_NORM))
+            self.collectives.setdefault(key, {})[worker.place] = worker.clock
         if action.op.traits.sends:
             self.send(worker, action)
         self.spans.append(Span(*worker.place, action, start, worker.clock))

@@ -12,7 +12,6 @@ tensors. The program is read a few actions ahead, so that receives can be posted
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -20,7 +19,7 @@ from dataclasses import dataclass
 from time import perf_counter
 from typing import Any, Protocol
 
-from torch import Tensor
+import torch
 
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.schedules.orders import Program
@@ -28,6 +27,7 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.buffers import make_buffers
 from pipeline.stage.cuda_timer import CudaTimer
 from pipeline.stage.flight_recorder import FlightRecorder
+from pipeline.stage.lagged_norm import LaggedNorm, exact_sum
 from pipeline.stage.run_ahead import RunAheadLimit
 from pipeline.stage.stage import Stage
 from pipeline.stage.tied_weights import BorrowedParameter, Tie, links_of
@@ -190,6 +190,7 @@ class Executor:
         self._ordered = shape.ordered
         self._buffers = make_buffers(position, shape)
         self.flight_recorder = FlightRecorder(position, shape)
+        self.lagged_norm = LaggedNorm(stage, transport, position=position, workers=shape.workers)
         self._apply_update = True
         self._clock = clock
         self._busy_s = 0.0
@@ -214,6 +215,10 @@ class Executor:
             Op.OPEN_REDUCE: lambda action: self.reducer.open(),
             Op.REDUCE: lambda action: self.reducer.finish(),
             Op.NORM: self._norm,
+            Op.SEND_NORM: self._send_norm,
+            Op.RECV_NORM: lambda action: self.lagged_norm.receive(action.microbatch),
+            Op.KEEP_WEIGHTS: lambda action: self.stage.keep_weights(),
+            Op.DROP_WEIGHTS: lambda action: self.stage.drop_weights(),
             Op.UPDATE: self._update,
             Op.PACE: lambda action: self.mixer.pace(action.microbatch),
             Op.JOIN: lambda action: self.mixer.request(self._learning_rate(action.microbatch)),
@@ -369,7 +374,10 @@ class Executor:
         for worker in others:
             self.transport.send(worker, "N", action.microbatch, (mine,))
         theirs = [self.transport.recv(worker, "N", action.microbatch)[0] for worker in others]
-        self._apply_update = self.stage.apply_norm(_exact_sum(mine, *theirs))
+        self._apply_update = self.stage.apply_norm(exact_sum(torch.cat([mine, *theirs]).tolist()))
+
+    def _send_norm(self, action: Action) -> None:
+        self._apply_update = self.lagged_norm.send(action.microbatch)
 
     def _update(self, action: Action) -> None:
         if self._apply_update:
@@ -446,11 +454,3 @@ def _names_by_link(ties: Sequence[Tie], spec: PipelineSpec) -> list[list[str]]:
         raise ValueError(f"tied parameters need PipelineSpec(ties={links_of(ties)}); this one has {spec.links}")
     travelling = [tie for tie in ties if not tie.frozen]
     return [[tie.owner_name for tie in travelling if (tie.owner, tie.borrower) == link] for link in spec.links]
-
-
-def _exact_sum(*parts: Tensor) -> float:
-    """Return the sum of all float64 entries, rounded once, so that it does not depend on their order or grouping."""
-    try:
-        return math.fsum(value for part in parts for value in part.tolist())
-    except OverflowError:  # the squares are finite, but their sum is not
-        return math.inf

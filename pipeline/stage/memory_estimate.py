@@ -117,7 +117,7 @@ def estimate_memory(
     # One copy is being received. Without flushes, sent copies also wait for a peer that is some updates away.
     links = bytes_by_link(tied, [cost.name for cost in costs], counts, workers=shape.workers)
     lent = sum(versions * nbytes for (owner, _), nbytes in links.items() if owner == worker)
-    lent += sum((1 + (not schedule.splits_batches)) * nbytes for (_, to), nbytes in links.items() if to == worker)
+    lent += sum((1 + (not schedule.flushes)) * nbytes for (_, to), nbytes in links.items() if to == worker)
     ahead = _received_ahead(held, links, schedule, steady, worker, feed) if shape.ordered else 0
     return WorkerMemory(
         weights=weights + sum(each.nbytes for each in borrowed),

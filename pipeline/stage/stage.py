@@ -9,6 +9,7 @@ If a worker holds several stages of the model, each is a `Chunk`; they share the
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -168,10 +169,11 @@ class Stage:
             inputs = tuple(_leaf(tensor) for tensor in inputs)
         entry = InFlight(inputs, (), self.weights.hold(), [loan.leaf for loan in self.borrowed], targets, counts)
         local.in_flight[microbatch] = entry
-        if local.statistics is not None:
-            with torch.no_grad():  # on copies, since an in-place operation must not be applied twice
-                return self._compute(local, microbatch, entry, tuple(tensor.clone() for tensor in inputs))
-        entry.outputs = self._compute(local, microbatch, entry, inputs)
+        with self.weights.installed(entry.version):
+            if local.statistics is not None:
+                with torch.no_grad():  # on copies, since an in-place operation must not be applied twice
+                    return self._compute(local, microbatch, entry, tuple(tensor.clone() for tensor in inputs))
+            entry.outputs = self._compute(local, microbatch, entry, inputs)
         return tuple(output.detach() for output in entry.outputs)
 
     def backward(self, microbatch: int, gradients: Tensors = (), *, chunk: int = 0) -> Tensors:
@@ -327,6 +329,14 @@ class Stage:
 
     # --- updates
 
+    def keep_weights(self) -> None:
+        """Make forwards use the present weights from now on, even after an update."""
+        self.weights.keep()
+
+    def drop_weights(self) -> None:
+        """Make forwards use the newest weights again."""
+        self.weights.drop()
+
     def gradient_squares(self) -> Tensor:
         """Return the squared norm of each owned parameter's accumulated gradient, unscaled: (slots,) float64.
 
@@ -341,13 +351,22 @@ class Stage:
         return squares
 
     def apply_norm(self, squared: float) -> bool:
+        """Apply the exact rule, given this update's global squared norm: `unscale_and_clip`, `adapt_loss_scale`."""
+        applies = self.unscale_and_clip(squared)
+        self.adapt_loss_scale(math.isfinite(squared), used=self.scaler.scale)
+        return applies
+
+    def adapt_loss_scale(self, finite: bool, *, used: float) -> None:
+        """Under float16, tell the scaler whether an update with the scale `used` was finite on all stages."""
+        if self.options.amp is torch.float16:
+            self.scaler.update(finite, used=used)
+
+    def unscale_and_clip(self, squared: float) -> bool:
         """Unscale and clip the gradients, given the global squared norm; return False to skip the update (overflow)."""
-        finite = squared == squared and squared != float("inf")
+        finite = math.isfinite(squared)
         factor = 1.0 / self.scaler.scale
         if finite and self.options.max_norm is not None:
             factor *= min(1.0, self.options.max_norm / (squared**0.5 + 1e-6))
-        if self.options.amp is torch.float16:
-            self.scaler.update(finite)
         if not finite and self.options.amp is torch.float16:
             self.weights.forget_gradients()
             self.skipped_updates += 1

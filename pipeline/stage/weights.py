@@ -5,7 +5,8 @@
 
 A forward holds the newest version until its backward is over. An update writes in place if the newest version is not
 held, and into a copy otherwise (copy on write). So GPipe and 1F1B need one version, and PipeDream `stages - stage`,
-without configuration. Gradients of an old version are applied to the newest (PipeDream, section 3.3).
+without configuration. Gradients of an old version are applied to the newest (PipeDream, section 3.3). Under 2BW the
+forwards hold a *kept* version instead, which may be older than the newest; that makes two.
 
 There is one flat buffer per dtype. A frozen parameter (`requires_grad=False`) has no versions and stays in its module,
 unless its block's code may unfreeze it later.
@@ -127,6 +128,7 @@ class Weights:
                 slot.view(flats).copy_(original)
         self._on_leaf: Callable[[int, nn.Parameter], object] | None = None
         self._newest = Version(flats, self.slots, originals)
+        self._kept: Version | None = None
         self._pinned = False  # the modules keep their version even if a newer one appears
         self._installing = Lock()
         self._deferred: DeferredUpdate | None = None
@@ -196,9 +198,22 @@ class Weights:
         return waited_s
 
     def hold(self) -> Version:
-        """Return the newest version, unmodified by later updates until `release`; call `reach` before using a slot."""
-        self._newest.holders += 1
-        return self._newest
+        """Return a forward's version, unmodified by later updates until `release`; call `reach` before using a slot."""
+        version = self._kept or self._newest
+        version.holders += 1
+        return version
+
+    def keep(self) -> None:
+        """Give forwards the present newest version, whatever updates follow, until the next `keep` or `drop`."""
+        self.drop()
+        self._kept = self.hold()
+
+    def drop(self) -> None:
+        """Release the kept version, if there is one, and give forwards the newest again."""
+        kept, self._kept = self._kept, None
+        if kept is not None:
+            _copy_requires_grad(kept, self._newest)
+            self.release(kept)
 
     def release(self, version: Version) -> None:
         """Release a version after its micro-batch's backward."""
@@ -208,7 +223,7 @@ class Weights:
 
     @contextmanager
     def installed(self, version: Version) -> Iterator[None]:
-        """Make the modules use `version` instead of the newest, for recomputation."""
+        """Make the modules use `version` instead of the newest, for a forward or its recomputation."""
         with self._installing:
             self._pinned = True
             if version is not self._newest:
@@ -281,8 +296,7 @@ class Weights:
         with torch.no_grad():
             for dtype, flat in version.flats.items():
                 flat.copy_(newest.flats[dtype])
-        for leaf, before in zip(version.leaves, newest.leaves, strict=True):
-            leaf.requires_grad = before.requires_grad  # the model may have frozen or unfrozen it
+        _copy_requires_grad(newest, version)
         with self._installing:
             self._newest = version
             if not self._pinned:
@@ -305,6 +319,12 @@ class Weights:
         slot = self.slot_of[name]
         self.reach([slot])
         return self._newest.leaves[slot].detach()
+
+
+def _copy_requires_grad(source: Version, target: Version) -> None:
+    """Carry over which parameters the model has frozen or unfrozen in its forwards."""
+    for before, leaf in zip(source.leaves, target.leaves, strict=True):
+        leaf.requires_grad = before.requires_grad
 
 
 def _device_of(modules: Sequence[tuple[str, nn.Module]]) -> torch.device:

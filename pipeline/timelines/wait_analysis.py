@@ -120,13 +120,15 @@ class _Awaited(NamedTuple):
 
 
 def _sent(done: Mapping[WorkerId, Sequence[Span]]) -> dict[tuple[WorkerId, Action], _Awaited]:
-    """Map each receive, and each early all-reduce, to what it waits for."""
+    """Map each receive, lagged norm and early all-reduce to what it waits for."""
     messages, opened = {}, defaultdict[object, list[tuple[float, WorkerId]]](list)
     for worker_id, span in _all(done):
         if span.action.op.traits.sends:
             messages[_message(worker_id, span.action)] = (worker_id, span.end)
         elif span.action.op is Op.OPEN_REDUCE:
             opened[_sum_of(worker_id, span.action)].append((span.start, worker_id))
+        elif span.action.op is Op.SEND_NORM:
+            opened[collective_key(worker_id, span.action._replace(op=Op.RECV_NORM))].append((span.end, worker_id))
     found, early = {}, _are_early(done)
     for worker_id, span in _all(done):
         action = span.action
@@ -135,6 +137,9 @@ def _sent(done: Mapping[WorkerId, Sequence[Span]]) -> dict[tuple[WorkerId, Actio
         elif early and action.op is Op.REDUCE:
             left, peer = max(opened[_sum_of(worker_id, action)])
             found[worker_id, action] = _Awaited(peer, left, "sums")
+        elif action.op is Op.RECV_NORM:
+            left, peer = max(opened[collective_key(worker_id, action)])
+            found[worker_id, action] = _Awaited(peer, left, "norms")
     return found
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Protocol
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -133,6 +133,11 @@ class RunPlan:
     def microbatches(self) -> int:
         return self.shape.microbatches
 
+    @property
+    def clips_with_lag(self) -> bool:
+        """Whether clipping depends on the gradient norms of earlier updates, which are then part of the state."""
+        return self.shape.lagged_norm and self.settings.clip_grad_norm is not None
+
 
 def plan_run(
     settings: Settings,
@@ -160,6 +165,7 @@ def plan_run(
         check_stream(settings, task.train)
         stored = {} if resume is None else resume.settings
         settings = with_sgd_defaults(settings, pipelines=pipelines, synchronised=elastic, stored=stored)
+        settings = _with_stored_norm_rule(settings, stored)
         if warning := staleness_warning(settings, settings, stages=len(counts)):
             logger.warning(warning, extra=STDOUT)
     with GENERATOR_LOCK:  # building blocks to inspect them draws random numbers
@@ -172,16 +178,13 @@ def plan_run(
         logger.warning(data.left_out, extra=STDOUT)
     schedule = schedule_of(settings.pipeline)
     step_schedule = _step_schedule(settings, data, task, resume=resume, syncs_at_epoch_end=elastic)
-    if elastic and _runs_across_epochs(settings, step_schedule, stale=len(counts) > 1 and not schedule.splits_batches):
+    stale = schedule.delayed or (len(counts) > 1 and not schedule.flushes)
+    if elastic and _runs_across_epochs(settings, step_schedule, stale=stale):
         step_schedule = replace(step_schedule, syncs_at_epoch_end=False)
     check_data_partition(settings, task, elastic=elastic)
     shape = _pipeline_spec(settings, counts, data, step_schedule, ties=ties, pipelines=pipelines, elastic=elastic)
     _check_deadlock_free(schedule, shape, step_schedule)
-    if shape.norm and not schedule.splits_batches and shape.workers > 1:
-        logger.warning(
-            f"--pipeline {schedule.name} all-reduces the gradient norm at every update: stages wait for each other",
-            extra=STDOUT,
-        )
+    _warn_of_barrier(schedule, shape)
     return RunPlan(
         settings=settings,
         counts=counts,
@@ -193,6 +196,21 @@ def plan_run(
         least=least,
         resume=resume,
     )
+
+
+def _with_stored_norm_rule(settings: Settings, stored: Mapping[str, Any]) -> Settings:
+    """Keep the exact rule of a resumed run, unless --norm-rule is given."""
+    keeps = settings.norm_rule is None and stored.get("norm_rule") == "exact"
+    return replace(settings, norm_rule="exact") if keeps else settings
+
+
+def _warn_of_barrier(schedule: Schedule, shape: PipelineSpec) -> None:
+    if shape.norm and not shape.lagged_norm and not schedule.flushes and shape.workers > 1:
+        logger.warning(
+            f"--pipeline {schedule.name} all-reduces the gradient norm at every update: stages wait for each other; "
+            "--norm-rule lagged avoids that",
+            extra=STDOUT,
+        )
 
 
 def _warn_of_unread_samples(settings: Settings, size: int, total: int) -> None:
@@ -292,6 +310,7 @@ def _pipeline_spec(
     """Return the specification from which the stages' programs are generated."""
     sync = make_synchroniser(settings)
     acts_on = sync.acts_on if elastic else frozenset({"gradients"})
+    norm = settings.clip_grad_norm is not None or settings.amp == "fp16"
     return PipelineSpec(
         stages=len(counts),
         stages_per_worker=settings.num_stages_per_worker,
@@ -303,7 +322,8 @@ def _pipeline_spec(
         mixing=sync.every if "parameters" in acts_on else 0,
         first_come=sync.partners == "partial" or mixes_on_device(settings.replica_transport, sync),
         paced=elastic and sync.paced,
-        norm=settings.clip_grad_norm is not None or settings.amp == "fp16",
+        norm=norm,
+        lagged_norm=norm and settings.lags_norm(len(counts) // settings.num_stages_per_worker),
         ties=links_of(ties),
     )
 

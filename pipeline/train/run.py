@@ -35,6 +35,7 @@ from pipeline.placement import Place
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.report.summary import RankReport, write_reports
+from pipeline.schedules.orders import schedule_of
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
@@ -272,12 +273,13 @@ def _preemptible_machine(slowdowns: Slowdowns, world: World) -> PreemptibleMachi
 
 
 def check_layout(settings: ReplicaConfig, world: World) -> None:
-    """Raise `UserError` if --pipeline dp, --team or --min-replicas does not fit the layout."""
+    """Raise `UserError` if --pipeline, --microbatches, --team or --min-replicas does not fit the layout."""
     if settings.pipeline == "dp" and world.num_stages > 1:
         raise UserError(
             f"--pipeline dp trains replicas of the whole model, but the layout has {world.num_stages} stages; "
             "choose a layout of one stage (as device_8dp, local_1x2), or another --pipeline"
         )
+    schedule_of(settings.pipeline).check_microbatches(settings.num_microbatches, workers=world.num_stages)
     if world.num_pipelines % settings.team:
         raise UserError(
             f"--team {settings.team}: the layout has {world.num_pipelines} pipelines; choose one with a multiple of "
@@ -300,6 +302,8 @@ def describe_run(plan: RunPlan, world: World) -> str:
     ]
     if shape.microbatches > 1:
         parts.append(f"{shape.microbatches} micro-batches a batch")
+    if shape.norm:
+        parts.append(f"norm rule lagged, by {shape.workers} updates" if shape.lagged_norm else "norm rule exact")
     unit = "stage" if per_worker == 1 else "worker"
     for owner, borrower in shape.links:
         first, *more = (

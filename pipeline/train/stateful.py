@@ -5,6 +5,7 @@
     optimizer      optim.<parameter>.<key>                         per replica
     updates                                        made, skipped   per replica
     loss scale                                     scale ...       shared; float16 only
+    gradient norms                                 squares         per replica; lagged clipping only
     plateau                                        best loss ...   shared; --lr-schedule plateau only
     scheduler                                      its state_dict  shared; a user's torch scheduler only
     synchroniser   sync.<parameter>.<key>          steps ...       shared; error-feedback residuals per replica
@@ -26,6 +27,7 @@ from torch import Tensor
 
 from pipeline.replicas.flat_params import StageVector
 from pipeline.stage.executor import Executor
+from pipeline.stage.lagged_norm import LaggedNorm
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import allocate_state, state_keys
 from pipeline.stage.stage import Stage
@@ -270,6 +272,21 @@ class LossScaleState(ValuesOnly):
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
         if values:
             self._scaler.scale, self._scaler.good_steps = values["scale"], values["good_steps"]
+
+
+class LaggedNormState(ValuesOnly):
+    """The workers' last squared gradient norms, with which lagged clipping continues; equal on all at a drain."""
+
+    name, shared, kinds = "gradient norms", False, frozenset({"gradient norms"})
+
+    def __init__(self, norm: LaggedNorm) -> None:
+        self._norm = norm
+
+    def values(self) -> dict[str, Any]:
+        return {"squares": list(self._norm.squares)}
+
+    def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
+        self._norm.restore(values.get("squares", ()))
 
 
 class PlateauState(ValuesOnly):

@@ -52,6 +52,7 @@ from pipeline.train.lr.scheduler import LRScheduler
 from pipeline.train.lr.user_scheduler import UserLRScheduler
 from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Task
 from pipeline.train.stateful import (
+    LaggedNormState,
     LossScaleState,
     OptimizerState,
     StageReplicaState,
@@ -365,7 +366,8 @@ class Trainer:
         self.progress = LiveProgress(world.control)
         self.log: TrainingLog | NullTrainingLog = self._make_log() if world.is_last_stage else NullTrainingLog()
         self.live_stats = LiveStats(self._busy_and_blocked_s, now=perf_counter)
-        states = States([*_stage_states(self.stage), *self.lr_scheduler.stateful, *components.stateful])
+        norms = [LaggedNormState(self.executor.lagged_norm)] if plan.clips_with_lag else []
+        states = States([*_stage_states(self.stage), *norms, *self.lr_scheduler.stateful, *components.stateful])
         self.states, self.checkpoints = states, self._make_checkpoints(plan, states)
         self.replica_state = StageReplicaState(
             self.stage, states, self.executor, self.guard, self.checkpoints.load_replica_checkpoint

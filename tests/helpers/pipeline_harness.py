@@ -65,6 +65,7 @@ class Job:
     batch: Callable[[int], tuple[Tensors, Tensors]] = classification_batch
     options: StageOptions = field(default_factory=StageOptions)
     ordered: bool = False
+    lagged_norm: bool = False
     device: torch.device | None = None
     reducer: Callable[[Weights], Reducer] | None = None  # builds each stage's reducer; None for a single pipeline
 
@@ -97,6 +98,7 @@ def run_stage(job: Job, position: int, transport: Any) -> tuple[Executor, dict[s
         microbatches=job.microbatches,
         accumulate=job.accumulate,
         norm=job.options.max_norm is not None or job.options.amp is torch.float16,
+        lagged_norm=job.lagged_norm,
         ties=links_of(ties),
         ordered=job.ordered,
         replicas=1 if job.reducer is None else 2,

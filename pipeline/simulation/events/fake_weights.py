@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from pipeline.core.stateless_rng import draw
+from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.sync.protocol import Part
 from pipeline.transport.protocol import Tensors
 
@@ -26,6 +27,7 @@ class FakeWeights:
 
     size, vectors = 2, 1
     waited_s = 0.0
+    scaler = LossScaler()
     parts: tuple[Part, ...] = ()
 
     def __init__(self, seed: int, stage: int, pipeline: int) -> None:
@@ -67,6 +69,24 @@ class FakeWeights:
 
     def backward_weights(self, microbatch: int, **rest: Any) -> None:
         self.in_flight.remove(microbatch)
+
+    def keep_weights(self) -> None:
+        return None
+
+    def drop_weights(self) -> None:
+        return None
+
+    def gradient_squares(self) -> Tensor:
+        return torch.ones(1, dtype=torch.float64)
+
+    def apply_norm(self, squared: float) -> bool:
+        return True
+
+    def unscale_and_clip(self, squared: float) -> bool:
+        return True
+
+    def adapt_loss_scale(self, finite: bool, *, used: float) -> None:
+        return None
 
     def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
         """Return the gradient, shape (2,): the next step."""

@@ -63,6 +63,7 @@ class VirtualJob:
     delay_s: float = 0.0  # the maximum latency of a message
     faults: tuple[Fault, ...] = ()
     norm: bool = False
+    lagged_norm: bool = False
     ordered: bool = False
     replica_transport: str = "tcp"
     seed: int = 0
@@ -76,6 +77,7 @@ class VirtualJob:
             microbatches=self.microbatches,
             accumulate=self.accumulate,
             norm=self.norm,
+            lagged_norm=self.lagged_norm,
             ordered=self.ordered,
             **more,
         )

@@ -68,6 +68,10 @@ LOCAL_OPS = frozenset(  # operations that may run ahead: they depend on others o
     {
         Op.LOAD,
         Op.NORM,
+        Op.SEND_NORM,
+        Op.RECV_NORM,
+        Op.KEEP_WEIGHTS,
+        Op.DROP_WEIGHTS,
         Op.JOIN,
         Op.WAIT,
         *(op for op in Op if op.traits.computes or op.traits.sends or op.traits.receives),
@@ -106,12 +110,6 @@ class ConstantWeights(FakeWeights):
 
     def parameters(self, flat: Tensor) -> dict[str, Tensor]:
         return {}
-
-    def gradient_squares(self) -> Tensor:
-        return self.x[:1]
-
-    def apply_norm(self, squares: float) -> bool:
-        return True
 
 
 def _in_turn(seconds: float | Sequence[float]) -> Iterator[float]:

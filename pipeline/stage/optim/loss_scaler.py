@@ -13,10 +13,14 @@ class LossScaler:
     growth_interval: int = 2000
     good_steps: int = 0
 
-    def update(self, finite: bool) -> None:
-        """Halve the scale after an overflow, and double it after `growth_interval` updates without one."""
+    def update(self, finite: bool, *, used: float | None = None) -> None:
+        """Halve the scale after an overflow, and double it after `growth_interval` updates without one.
+
+        Args:
+            used: the scale of that update, if it may be an earlier one. All overflows at one scale halve it only once.
+        """
         if not finite:
-            self.scale, self.good_steps = max(self.scale / 2, 1.0), 0
+            self.scale, self.good_steps = max(min(self.scale, (used or self.scale) / 2), 1.0), 0
             return
         self.good_steps += 1
         if self.good_steps == self.growth_interval:

@@ -73,6 +73,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "checkpoint_errors": "stop",
         # Absent from release 1cac1df as well.
         "motef_lambda": 0.1,
+        "norm_rule": "exact",
         "batch_sizes": None,
         "replica_transport": "tcp",
         "log_level": None,

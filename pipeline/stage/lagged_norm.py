@@ -1,0 +1,79 @@
+"""Gradient clipping and loss scaling without a barrier, from norms that are S updates old (S workers).
+
+With q(w, n) the squared norm of worker w's unscaled gradient in update n:
+
+    clipping     worker w divides by the root of q(w, n) + the sum of q(v, n - S) over the other workers v
+    overflow     worker w skips update n if q(w, n) is not finite; the others keep using its last finite q
+    loss scale   that of update n follows from which q(v, m) were finite for m <= n - S, so all workers agree on it
+
+The lag is fixed by the program (`schedules/asynchronous.py`), not by when messages arrive, so runs repeat. At a drain
+all outstanding norms are received. Before the first ones arrive, the other workers count as 0.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import torch
+
+from pipeline.stage.stage import Stage
+from pipeline.transport.protocol import Transport
+
+CHANNEL = "N"
+
+
+class _Sent(NamedTuple):
+    """An update for which the other workers' norms have not been received yet."""
+
+    microbatch: int
+    square: float
+    loss_scale: float
+
+
+class LaggedNorm:
+    """One worker's side of the lagged rule.
+
+    Attributes:
+        squares: per worker, this one included, the last finite squared norm that all workers know of.
+    """
+
+    def __init__(self, stage: Stage, transport: Transport, *, position: int, workers: int) -> None:
+        self._stage, self._transport, self._position = stage, transport, position
+        self._others = [worker for worker in range(workers) if worker != position]
+        self._sent = deque[_Sent]()
+        self.squares = [0.0] * workers
+
+    def send(self, microbatch: int) -> bool:
+        """Send this update's norm, and unscale and clip its gradients; return False to skip it (overflow)."""
+        own = exact_sum(self._stage.gradient_squares().tolist())
+        self._sent.append(_Sent(microbatch, own, self._stage.scaler.scale))
+        message = (torch.tensor([own], dtype=torch.float64, device="cpu"),)
+        for worker in self._others:
+            self._transport.send(worker, CHANNEL, microbatch, message)
+            self._transport.post(worker, CHANNEL, self._sent[0].microbatch)
+        return self._stage.unscale_and_clip(exact_sum([own, *(self.squares[worker] for worker in self._others)]))
+
+    def receive(self, microbatch: int) -> None:
+        """Receive the other workers' norms of the update that ended with `microbatch`, and adapt the loss scale."""
+        sent = self._sent.popleft()
+        squares = [sent.square] * len(self.squares)
+        for worker in self._others:
+            squares[worker] = float(self._transport.recv(worker, CHANNEL, microbatch)[0])
+        self.squares = [new if math.isfinite(new) else old for new, old in zip(squares, self.squares, strict=True)]
+        self._stage.adapt_loss_scale(all(map(math.isfinite, squares)), used=sent.loss_scale)
+
+    def restore(self, squares: Sequence[float]) -> None:
+        """Continue from stored `squares`; the sum of those of another number of workers is divided equally."""
+        workers = len(self.squares)
+        self.squares = list(squares) if len(squares) == workers else [exact_sum(squares) / workers] * workers
+
+
+def exact_sum(squares: Iterable[float]) -> float:
+    """Return the sum, rounded once, so that it does not depend on the order or grouping of its terms."""
+    try:
+        return math.fsum(squares)
+    except OverflowError:  # the squares are finite, but their sum is not
+        return math.inf
