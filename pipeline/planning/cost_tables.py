@@ -66,7 +66,7 @@ class CostTables:
         """Return (stage, i, j) upper bounds of the peak memory; `stage.memory_estimate` is exact for a partition."""
         key = stages, replicas > 1
         if key not in self._needs:
-            versions, in_flight = np.array(self.held(stages), np.float64).T[:, :, None, None]
+            versions, in_flight, split = np.array(self.held(stages), np.float64).T[:, :, None, None]
             sync, weights = self.strategy.footprint if replicas > 1 else NO_FOOTPRINT, self.weights
             entering, leaving = self.entering[:, None], self.entering[None, :]
             messages = 2 * leaving + entering * (np.arange(stages) > 0)[:, None, None]
@@ -74,14 +74,15 @@ class CostTables:
             if self.problem.ordered:  # at most this many tied gradients or weights are received ahead of their use
                 messages = messages + max(0, versions.max() - 2) * (self._lent + self._borrowed)
             waiting = (in_flight - 1) * (entering if self.problem.recompute else entering + self.kept)
-            backward = (1 + sync.kept) * weights + waiting + entering + self.kept + self._workspace
+            recorded = split * (entering + self.kept) + self.problem.recompute * np.maximum(0, split - 1) * self.kept
+            backward = (1 + sync.kept) * weights + waiting + recorded + entering + self.kept + self._workspace
             update = (1 + sync.exchange) * weights + waiting
             worst = np.maximum(np.maximum(backward, update), sync.stop * weights)
             self._needs[key] = (versions + self.problem.moments) * weights + worst + messages
         return self._needs[key]
 
-    def held(self, stages: int) -> list[tuple[int, int]]:
-        """Return each stage's peak number of weight versions and of micro-batches in flight."""
+    def held(self, stages: int) -> list[tuple[int, int, int]]:
+        """Return each stage's peak number of weight versions, of micro-batches in flight, and of half-run backwards."""
         shape = PipelineSpec(stages=stages, microbatches=self.strategy.microbatches)
         return [_held_by(self.strategy, shape, worker) for worker in range(stages)]
 
@@ -209,11 +210,12 @@ def _before(size: int) -> NDArray[np.bool_]:
     return np.arange(size)[:, None] < np.arange(size)[None, :]
 
 
-def _held_by(strategy: Strategy, shape: PipelineSpec, worker: int) -> tuple[int, int]:
+def _held_by(strategy: Strategy, shape: PipelineSpec, worker: int) -> tuple[int, int, int]:
     batches = -(-2 * shape.stages // shape.microbatches)  # until the pipe is full
     order = list(updates_of(strategy.definition, shape, worker, range(batches * shape.microbatches)))
     in_flight = accumulate(action.op.traits.begins_graph - action.op.traits.ends_graph for action in order)
-    return peak_versions(order), max(in_flight)
+    split = accumulate(action.op.traits.makes_input_gradients - action.op.traits.ends_graph for action in order)
+    return peak_versions(order), max(in_flight), max(split)
 
 
 def remaining_seconds(tables: CostTables) -> Floats:

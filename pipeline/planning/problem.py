@@ -83,11 +83,14 @@ class Strategy:
         """The value of --microbatches, or None if the schedule does not split batches."""
         return self.microbatches if self.definition.splits_batches else None
 
-    def steps(self, stages: int) -> int:
+    def steps(self, stages: int) -> float:
         """Return a batch's time in units of the slowest stage's time per micro-batch.
 
         That is M if the pipeline stays full, and M + S - 1 if it is flushed after each batch (Huang et al., 2019).
+        A split backward hides two thirds of that bubble, or less with fewer micro-batches than stages.
         """
+        if self.definition.splits_backward:
+            return self.microbatches + (stages - 1 + max(0, stages - self.microbatches)) / 3
         return self.microbatches + (stages - 1) * self.definition.flushes
 
     def most_stages(self, available: int) -> int:

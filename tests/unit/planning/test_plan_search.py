@@ -38,6 +38,7 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.stage.memory_estimate import estimate_memory
 from tests.conftest import ROOT
+from tests.unit.schedules.test_zero_bubble import makespan, spec_of
 
 FAIR = Strategy("pipedream", 1, "allreduce", True, Footprint(1, 1, 1))
 FREE = Strategy("pipedream", 1, "preduce", False, Footprint(2, 2, 3))
@@ -175,7 +176,14 @@ def test_search_is_at_least_as_fast_as_hetpipe_policies(between_hosts_s: float) 
 
 @pytest.mark.parametrize(
     "strategy",
-    [FAIR, FREE, FLUSHED, replace(FREE, footprint=Footprint(1, 6, 2)), replace(FLUSHED, footprint=Footprint(1, 1, 9))],
+    [
+        FAIR,
+        FREE,
+        FLUSHED,
+        replace(FREE, footprint=Footprint(1, 6, 2)),
+        replace(FLUSHED, footprint=Footprint(1, 1, 9)),
+        replace(FLUSHED, schedule="zb-h1"),
+    ],
 )
 @pytest.mark.parametrize("recompute", [False, True])
 def test_memory_bound_is_conservative_and_within_30_percent(strategy: Strategy, recompute: bool) -> None:
@@ -261,6 +269,19 @@ def test_plan_prints_a_table_a_device_list_and_a_runnable_command(
     assert "--profile" not in command and command.count("--sync") == 1
     assert main([*command[1:3], "--dry-run", "true", *command[5:]]) == 0, "heturun takes it"
     assert capsys.readouterr().out.count(" worker ") == 3
+
+
+@pytest.mark.parametrize("microbatches", [1, 3, 4, 9])
+@pytest.mark.parametrize("stages", [1, 2, 4])
+def test_the_time_of_a_zero_bubble_batch_is_that_of_its_programs(stages: int, microbatches: int) -> None:
+    steps = Strategy("zb-h1", microbatches, "allreduce", True).steps(stages)
+    assert 3 * steps == pytest.approx(makespan(spec_of(stages, 1, microbatches)))
+
+
+def test_a_zero_bubble_schedule_is_planned(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    train = ["train_resnet.py", "--batch-size", "32", "--profile", "p.json", "--sync", "allreduce", "--max-steps", "5"]
+    assert main(["plan", "-c", "c.yml", "--", *train, "--pipeline", "zb-h1", "--microbatches", "2"]) == 0
+    assert "--pipeline zb-h1" in capsys.readouterr().out.splitlines()[-1]
 
 
 def test_a_schedule_that_has_a_synchroniser_of_its_own_is_kept(
