@@ -12,7 +12,9 @@ equally. Times are medians over the rounds; ratios are the median of (raw / ours
 
 The all-reduce part follows MXNet's tools/bandwidth/measure.py. It reduces arrays shaped like a network's parameters and
 prints a line per iteration, with the bandwidth size * 2 (n - 1) / n / t per rank and the relative L1 error against a
-sum computed locally. Iteration 0 is a warm-up.
+sum computed locally. Iteration 0 is a warm-up. Ours is the mean that training computes, through shared memory or over
+Gloo, and includes the copies of the gradients into the buckets. "Already in buckets" leaves these out, as after a
+backward that accumulates. The baselines sum in place, and neither copy nor divide.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -36,8 +39,10 @@ from torch import Tensor
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+from pipeline.cluster.json_collectives import gather_values
 from pipeline.models import make_model
 from pipeline.models.layered import build_blocks
+from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.reducer import GradientReducer
 from pipeline.stage.weights import Weights
 from pipeline.transport.mpi import MpiTransport
@@ -246,16 +251,20 @@ def reduce_each(gradients: list[Tensor]) -> None:
 
 def measure_allreduce(network: str, iterations: int, rank: int, ranks: int, barrier: Barrier) -> dict[str, Any]:
     """Seconds and errors of each iteration; prints MXNet's lines on rank 0."""
+    from mpi4py import MPI
+
     model = make_model(network, num_classes=1000)
     blocks = build_blocks(model, 0, len(model.blocks), 0)
     weights = Weights([(block.prefix, module) for block, module in zip(model.blocks, blocks, strict=True)])
-    reducer = GradientReducer(weights, dist.group.WORLD)
+    rendezvous = HostRendezvous(rank, 0, "here", partial(gather_values, group=dist.group.WORLD), dist.new_group)
+    reducer = GradientReducer(weights, dist.group.WORLD, rendezvous=rendezvous)
+    over_gloo = GradientReducer(weights, dist.group.WORLD)
     size = 4 * sum(slot.size for slot in weights.slots)
     log = print if rank == 0 else lambda *args, **options: None
-    log(f"\nAll-reduce over {ranks} processes, Gloo: ours in buckets, torch array by array, torch in one piece")
+    log(f"\nAll-reduce over {ranks} processes; ours uses {'shared memory' if reducer.uses_shared_memory else 'Gloo'}")
     log(f"num of arrays = {len(weights.slots)}, total size = {size / 1e6:.6g} MB", flush=True)
     flat = torch.empty(size // 4)
-    times: Times = {"ours": [], "torch, array by array": [], "torch, in one piece": []}
+    times: Times = {}
     errors = []
     for iteration in range(iterations + 1):
         mine = gradients_of(weights, iteration, rank)
@@ -264,12 +273,18 @@ def measure_allreduce(network: str, iterations: int, rank: int, ranks: int, barr
         rate = size * 2 * (ranks - 1) / ranks / seconds / 1e9
         log(f"iter {iteration}, {seconds:.6f} sec, {rate:.6f} GB/sec per rank, error {error:.3g}", flush=True)
         torch.cat([gradient.reshape(-1) for gradient in mine], out=flat)
-        each, _ = _timed(barrier, lambda mine=mine: reduce_each(mine))
-        whole, _ = _timed(barrier, lambda: dist.all_reduce(flat))
+        others = {
+            "ours, already in buckets": partial(reduce_ours, reducer, weights, results),
+            "ours, over Gloo": partial(reduce_ours, over_gloo, weights, mine),
+            "torch, array by array": partial(reduce_each, mine),
+            "torch, in one piece": partial(dist.all_reduce, flat),
+            "MPI, in one piece": partial(MPI.COMM_WORLD.Allreduce, MPI.IN_PLACE, flat.numpy()),
+        }
+        measured = {"ours": seconds} | {name: _timed(barrier, call)[0] for name, call in others.items()}
         if iteration > 0:
             errors.append(error)
-            for name, value in zip(times, (seconds, each, whole), strict=True):
-                times[name].append(value)
+            for name, value in measured.items():
+                times.setdefault(name, []).append(value)
     return {"size": size, "ranks": ranks, "times": times, "errors": errors}
 
 
@@ -282,7 +297,7 @@ def _timed(barrier: Barrier, call: Callable[[], Any]) -> tuple[float, Any]:
 
 
 def show_allreduce(results: dict[str, Any]) -> None:
-    """Print medians over the iterations, and torch's times relative to ours."""
+    """Print medians over the iterations, and the others' times relative to ours."""
     ranks, times = results["ranks"], results["times"]
     print(f"{'':24} {'ms':>8} {'GB/s per rank':>14} {'its time / ours':>16}")
     for name, seconds in times.items():

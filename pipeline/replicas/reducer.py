@@ -5,6 +5,9 @@ starts them in the same order, whichever of its gradients is ready first.
 
 As in DDP, a parameter that some replicas used gets the mean over all of them, and one that none used keeps a gradient
 of None, so that the optimiser skips it. The last bucket ends with one usage flag per parameter.
+
+In shared memory a gradient moves into its bucket as soon as it exists, and later backwards accumulate there, as with
+DDP's `gradient_as_bucket_view`. That saves more memory than mapping the other replicas' buckets adds.
 """
 
 from __future__ import annotations
@@ -12,19 +15,20 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
-from datetime import timedelta
 from time import perf_counter
-from typing import Any, Protocol
+from typing import Protocol
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
 from pipeline.core.peers import COUNTS, Group
-from pipeline.errors import GroupBroken, PeerLost, PeerOverdue
+from pipeline.errors import GroupBroken, UserError
+from pipeline.replicas.all_reduce import AllReduce, BucketSpec, Patience, TorchAllReduce
 from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.comm_overlap import EarlyGradientsFactory, IncomingVector
 from pipeline.replicas.flat_params import StageVector
+from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, CommContext, drive_generator
 from pipeline.replicas.unused import UnusedParameters
 from pipeline.stage.executor import WeightMixer
@@ -39,13 +43,12 @@ DEFAULT_BUCKET_BYTES = 4 << 20
 
 @dataclass
 class _Bucket:
-    """A flat buffer of gradients: its slots, those that are still missing, and its pending all-reduce."""
+    """The slots of a flat buffer of gradients, their offsets in it, and those that are still missing."""
 
-    flat: Tensor
+    spec: BucketSpec
     indices: list[int]
     offsets: list[int]
     missing: set[int] = field(default_factory=set)
-    work: Any = None
 
 
 class GradientReducer:
@@ -56,6 +59,7 @@ class GradientReducer:
         late: names of the (tied) parameters that receive more gradient after the backward.
         timeout_s: how long to wait for the slowest replica.
         description: names the replicas in error messages.
+        rendezvous: given on all ranks of the job or on none; lets the replicas of a host use shared memory.
     """
 
     def __init__(
@@ -67,15 +71,22 @@ class GradientReducer:
         bucket_bytes: int = DEFAULT_BUCKET_BYTES,
         timeout_s: float = 300.0,
         description: str = "the replicas of this stage",
+        rendezvous: HostRendezvous | None = None,
     ) -> None:
         # A weak reference: the group's threads must end with torch.distributed, before Python exits.
         self._weights, self._group = weights, weakref.ref(group)
         self._replicas = dist.get_world_size(group)
-        self._timeout_s, self._description = timeout_s, description
-        self._wait_arguments = _wait_arguments(group, weights.device, timeout_s)
-        self._buckets = _make_buckets(weights.slots, late, bucket_bytes, weights.device)
-        self._location = {index: (bucket, n) for bucket in self._buckets for n, index in enumerate(bucket.indices)}
-        self._used = _append_flags(self._buckets[-1], len(weights.slots)) if self._buckets else torch.zeros(0)
+        self._buckets = _make_buckets(weights.slots, late, bucket_bytes)
+        self._location = {
+            index: (number, offset)
+            for number, bucket in enumerate(self._buckets)
+            for index, offset in zip(bucket.indices, bucket.offsets, strict=True)
+        }
+        specs, patience = [bucket.spec for bucket in self._buckets], Patience(timeout_s, description)
+        shared = rendezvous and rendezvous.connect(specs, patience, on_cpu=weights.device.type == "cpu")
+        self._all_reduce: AllReduce = shared or TorchAllReduce(specs, group, weights.device, patience)
+        self.uses_shared_memory = shared is not None
+        self._used = self._all_reduce.buckets[-1][-len(weights.slots) :] if specs else torch.zeros(0)
         self._unused: list[int] = []  # slots without a gradient on this replica, in the update under way
         self._late = {index for index, slot in enumerate(weights.slots) if slot.name in late}
         self._open = False
@@ -86,7 +97,7 @@ class GradientReducer:
     def _watch(self, index: int, leaf: nn.Parameter) -> None:
         if index not in self._late:
             leaf.register_post_accumulate_grad_hook(  # type: ignore[no-untyped-call]
-                lambda parameter: self._arrived(index, parameter.grad)
+                lambda parameter: self._arrived(index, parameter)
             )
 
     def open(self) -> None:
@@ -98,31 +109,42 @@ class GradientReducer:
         for bucket in self._buckets:
             bucket.missing = set(bucket.indices)
 
-    def _arrived(self, index: int, gradient: Tensor | None) -> None:
-        if not self._open:
-            return
-        bucket, n = self._location[index]
-        self._fill(bucket, n, gradient)
-        bucket.missing.discard(index)
-        self._start_complete_buckets()
+    def _arrived(self, index: int, leaf: Tensor) -> None:
+        number, gradient = self._location[index][0], leaf.grad
+        if self._open and number < self._started:
+            raise UserError(
+                f"{self._weights.slots[index].name} got a second gradient in one backward, after its all-reduce had "
+                "begun; if the model checkpoints activations, give torch.utils.checkpoint use_reentrant=False"
+            )
+        if self.uses_shared_memory and gradient is not None and not gradient.is_sparse:
+            leaf.grad = self._fill(index, gradient)
+        elif self._open:
+            self._fill(index, gradient)
+        if self._open:
+            self._buckets[number].missing.discard(index)
+            self._start_complete_buckets()
 
-    def _fill(self, bucket: _Bucket, n: int, gradient: Tensor | None) -> None:
-        view = self._view(bucket, n)
-        with torch.no_grad():
-            view.zero_() if gradient is None else view.copy_(gradient)
+    def _fill(self, index: int, gradient: Tensor | None) -> Tensor:
+        """Put a gradient into its bucket, unless it is there already, and return the view of it."""
+        view = self._view(index)
         if gradient is None:  # the last bucket leaves after all others, so its flags are still here
-            self._unused.append(bucket.indices[n])
-            self._used[bucket.indices[n]] = 0
+            view.zero_()
+            self._unused.append(index)
+            self._used[index] = 0
+        elif not (self.uses_shared_memory and gradient.is_set_to(view)):
+            with torch.no_grad():
+                view.copy_(gradient)
+        return view
 
-    def _view(self, bucket: _Bucket, n: int) -> Tensor:
-        slot = self._weights.slots[bucket.indices[n]]
-        return bucket.flat.as_strided(slot.shape, slot.stride, bucket.offsets[n])
+    def _view(self, index: int) -> Tensor:
+        slot, (number, offset) = self._weights.slots[index], self._location[index]
+        return self._all_reduce.buckets[number].as_strided(slot.shape, slot.stride, offset)
 
     def _start_complete_buckets(self) -> None:
         while self._started < len(self._buckets) and not self._buckets[self._started].missing:
-            bucket = self._buckets[self._started]
-            bucket.work = dist.all_reduce(bucket.flat, group=self._group(), async_op=True)
-            self.bytes_sent += 2 * bucket.flat.nbytes * (self._replicas - 1) // self._replicas
+            self._all_reduce.start(self._started)
+            nbytes = self._all_reduce.buckets[self._started].nbytes
+            self.bytes_sent += 2 * nbytes * (self._replicas - 1) // self._replicas
             self._started += 1
 
     def share(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
@@ -140,42 +162,27 @@ class GradientReducer:
         """
         self._open = False
         for bucket in self._buckets:
-            for n, index in enumerate(bucket.indices):
+            for index in bucket.indices:
                 if index in bucket.missing:
-                    self._fill(bucket, n, self._weights.gradients[index])
+                    self._fill(index, self._weights.gradients[index])
             bucket.missing.clear()
-        self._start_complete_buckets()
-        for bucket in self._buckets:
-            self._wait(bucket)
-            bucket.flat.div_(self._replicas)
-            for n, index in enumerate(bucket.indices):
-                self._weights.gradients[index] = self._view(bucket, n)
+            self._start_complete_buckets()
+        self._all_reduce.finish()
+        for index in self._location:
+            self._weights.gradients[index] = self._view(index)
         if self._unused:  # else all were used, and the host need not wait for the device
             used = self._used.tolist()
             for index in self._unused:
                 if not used[index]:
                     self._weights.gradients[index] = None
 
-    def _wait(self, bucket: _Bucket) -> None:
-        try:
-            bucket.work.wait(*self._wait_arguments)
-        except RuntimeError as error:
-            gradients = f"the gradients of {self._description}"
-            if "timed out" in str(error).lower():
-                raise PeerOverdue(f"waited {self._timeout_s:g} s for {gradients}: {error}") from error
-            raise PeerLost(f"{gradients} will not come: {error}") from error
-        bucket.work = None
+    def close(self) -> None:
+        """Release the buckets; later backwards through the model leave their gradients where they are."""
+        self.uses_shared_memory, self._used = False, torch.zeros(0)
+        self._all_reduce.close()
 
 
-def _wait_arguments(group: dist.ProcessGroup, device: torch.device, timeout_s: float) -> tuple[timedelta, ...]:
-    """Return the arguments of `Work.wait`. Given a timeout, NCCL would block the host; its watchdog has one."""
-    nccl = f"{device.type}:nccl" in dist.get_backend_config(group)
-    return () if nccl else (timedelta(seconds=timeout_s),)
-
-
-def _make_buckets(
-    slots: Sequence[Slot], late: frozenset[str], bucket_bytes: int, device: torch.device
-) -> list[_Bucket]:
+def _make_buckets(slots: Sequence[Slot], late: frozenset[str], bucket_bytes: int) -> list[_Bucket]:
     """Group the slots, last first, into buckets of one dtype and about `bucket_bytes`; late slots come alone, last."""
     backwards = [i for i in reversed(range(len(slots))) if slots[i].name not in late]
     pieces: list[list[int]] = []
@@ -187,22 +194,15 @@ def _make_buckets(
         pieces[-1].append(index)
         free_bytes -= slots[index].size * slots[index].dtype.itemsize
     pieces += [[index] for index, slot in enumerate(slots) if slot.name in late]
-    return [_make_bucket(piece, slots, device) for piece in pieces]
+    return [_make_bucket(piece, slots, flags=len(slots) if piece is pieces[-1] else 0) for piece in pieces]
 
 
-def _make_bucket(indices: list[int], slots: Sequence[Slot], device: torch.device) -> _Bucket:
+def _make_bucket(indices: list[int], slots: Sequence[Slot], *, flags: int) -> _Bucket:
     offsets, size = [], 0
     for index in indices:
         offsets.append(size)
         size += slots[index].size
-    return _Bucket(torch.zeros(size, dtype=slots[indices[0]].dtype, device=device), indices, offsets)
-
-
-def _append_flags(bucket: _Bucket, count: int) -> Tensor:
-    """Extend a bucket by `count` elements, and return a view of them."""
-    size = bucket.flat.numel()
-    bucket.flat = bucket.flat.new_zeros(size + count)
-    return bucket.flat[size:]
+    return _Bucket(BucketSpec(size + flags, slots[indices[0]].dtype), indices, offsets)
 
 
 class ReducingSynchroniser(GradientCombining, HasState, UsesServers, Protocol):

@@ -18,6 +18,7 @@ from pipeline.data.epochs import Segments
 from pipeline.data.sampler import TrainSampler
 from pipeline.replicas.collectives import StaticCollectives
 from pipeline.replicas.early_stop import BatchGate
+from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.protocol import Participants, ReplicaState
 from pipeline.replicas.reducer import GradientReducer
 from pipeline.stage.executor import NoMixer, NoReducer, Reducer
@@ -30,6 +31,7 @@ class StaticReplicas:
     Args:
         plan: the sampler of this pipeline.
         late: names of the (tied) parameters that receive more gradient after the backward.
+        shared_memory: whether replicas on the CPUs of one host may all-reduce through shared memory.
 
     Attributes:
         gate: gives the batches of the current segment, which may end early.
@@ -48,8 +50,9 @@ class StaticReplicas:
         segments: Segments,
         *,
         late: frozenset[str],
+        shared_memory: bool = True,
     ) -> None:
-        self._collectives, self._stage = collectives, stage
+        self._collectives, self._stage, self._shared_memory = collectives, stage, shared_memory
         self._pipelines = collectives.world.num_pipelines
         start, end = segments.step_schedule.start, segments.step_schedule.total_batches
         self._assignment = BatchAssignment(
@@ -71,12 +74,14 @@ class StaticReplicas:
         world = self._collectives.world
         if world.uses_nccl:  # NCCL sets up its communicator now, not amid the transfers of a step
             dist.all_reduce(torch.zeros(1, device=world.device), group=self._collectives.column())
+        rendezvous = HostRendezvous.of(world, stage=world.stage, enabled=self._shared_memory)
         return GradientReducer(
             self._stage.weights,
             self._collectives.column(),
             late=late,
             timeout_s=world.timeout_s,
             description=f"stage {world.stage} of the other pipelines",
+            rendezvous=None if world.uses_nccl else rendezvous,
         )
 
     def initial_sync(self, state: ReplicaState) -> None:
@@ -135,7 +140,8 @@ class StaticReplicas:
         self.segment += 1
 
     def close(self) -> None:
-        return None
+        if isinstance(self.reducer, GradientReducer):
+            self.reducer.close()
 
     @property
     def per_replica_kinds(self) -> tuple[str, ...]:

@@ -118,7 +118,8 @@ def make_sync_components(
             uneven=uneven or plan.settings.unequal_batches,
         )
     assert isinstance(collectives, StaticCollectives)
-    return SyncComponents(StaticReplicas(collectives, stage, sampler, segments, late=stage.late_gradient_names))
+    late, shared_memory = stage.late_gradient_names, not plan.settings.no_shared_memory
+    return SyncComponents(StaticReplicas(collectives, stage, sampler, segments, late=late, shared_memory=shared_memory))
 
 
 def _elastic(

@@ -19,6 +19,7 @@ from pipeline.models import LayeredModel, build_whole, full_state
 from pipeline.models.mxnet.params import to_mxnet_names
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
+from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.reducer import GradientReducer
 from pipeline.replicas.sync_driver import drive_generator
 from pipeline.stage.weights import Weights
@@ -74,7 +75,11 @@ class AllReduceStore:
         if self._processes > 1:
             module = nn.ParameterList(torch.zeros(shape) for shape in shapes).to(others.world.device)
             self._weights = Weights([("", module)])
-            self._reducer = GradientReducer(self._weights, others.column(), timeout_s=others.world.timeout_s)
+            world = others.world
+            rendezvous = None if world.uses_nccl else HostRendezvous.of(world, stage=world.stage)
+            self._reducer = GradientReducer(
+                self._weights, others.column(), timeout_s=world.timeout_s, rendezvous=rendezvous
+            )
 
     def exchange(self, arrays: Arrays) -> Arrays:
         if self._processes == 1:
