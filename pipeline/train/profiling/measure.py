@@ -50,7 +50,9 @@ from pipeline.models.profiler import (
     tied_size,
 )
 from pipeline.models.replay.cut import CutModel
+from pipeline.replicas.all_reduce import Patience
 from pipeline.replicas.collectives import Collectives
+from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.reducer import DEFAULT_BUCKET_BYTES, GradientReducer
 from pipeline.settings import Settings
 from pipeline.stage.optim.gradient_stash import GradientStash
@@ -96,7 +98,8 @@ def measure(settings: Settings, task: Task, collectives: Collectives) -> None:
         if world.rank in concurrent_ranks(places, ranks, slots):
             mine = device_passes(settings, task, world.device, world.host)
         collectives.barrier()
-    rate = _allreduce_bandwidth([ranks for ranks in groups if len(ranks) > 1], world)
+    sharing = [ranks for ranks in groups if len(ranks) > 1]
+    rate = _allreduce_bandwidth(sharing, world, shared_memory=not settings.no_shared_memory) if sharing else None
     links = _links([host for host, _ in places], world.rank)
     gathered = collectives.gather_to_zero(
         {"passes": list(map(device_values, mine)), "rate": rate, "links": list(map(link_values, links))}
@@ -233,20 +236,24 @@ def _all_gather(value: Any, collectives: Collectives) -> list[Any]:
     return list(collectives.broadcast_from_zero(collectives.gather_to_zero(value)))
 
 
-def _allreduce_bandwidth(rank_groups: Sequence[Sequence[int]], world: World) -> float | None:
+def _allreduce_bandwidth(rank_groups: Sequence[Sequence[int]], world: World, *, shared_memory: bool) -> float | None:
     """Return the bytes per second that this rank sends in all-reduces with its group, if any; a collective."""
     groups = {rank: group for ranks in rank_groups for group in [world.group(ranks)] for rank in ranks}
+    first = next((ranks[0] for ranks in rank_groups if world.rank in ranks), world.rank)
+    rendezvous = HostRendezvous.of(world, stage=first, enabled=shared_memory)
     if world.rank not in groups:
+        rendezvous.connect([], Patience(world.timeout_s, "no replicas"))
         return None
     buckets = [torch.zeros(DEFAULT_BUCKET_BYTES // 4) for _ in range(BUCKETS)]
     weights = Weights([("", torch.nn.ParameterList(buckets))])
-    reducer, rates = GradientReducer(weights, groups[world.rank], timeout_s=world.timeout_s), []
+    reducer, rates = GradientReducer(weights, groups[world.rank], timeout_s=world.timeout_s, rendezvous=rendezvous), []
     for _ in range(1 + REPEATS):
         weights.gradients[:] = buckets
         start, before = perf_counter(), reducer.bytes_sent
         reducer.open()
         reducer.finish()
         rates.append((reducer.bytes_sent - before) / (perf_counter() - start))
+    reducer.close()
     return median(rates[1:])
 
 
