@@ -34,7 +34,7 @@ from pipeline.models.shared import shared_parameters
 # Upper estimates of activation bytes per unit of a block and element of the input, with observed values.
 KEPT_PER_PIXEL = 1  # ResNet-18: 0.1, DenseNet-100: 0.4
 KEPT_PER_TOKEN = 32  # BERT-base: 3, a narrow one that reads 512 tokens: 16
-MakeStep = Callable[[list[nn.Parameter]], Callable[[], None]]  # parameters -> their optimiser step
+MakeStep = Callable[[list[tuple[str, nn.Parameter]]], Callable[[], None]]  # named parameters -> their optimiser step
 
 
 class _AsAStage(nn.Module):
@@ -107,7 +107,8 @@ def profile_blocks(
             tensors, forward_s, backward_s = _median_of(once, repeats=repeats, warmup=warmup)
             if kernels:  # after the warm-up, which selects them
                 more = max(more, peak_allocated_bytes(memory, device) - kept - copied)
-            owned = [each for name, each in built.named_parameters() if block.prefix + name not in model.ties]
+            named = ((block.prefix + name, each) for name, each in built.named_parameters())
+            owned = {name: each for name, each in named if name not in model.ties}
             update_s = 0.0 if make_step is None else _update_s(owned, make_step, clock, repeats=repeats)
             sizes = _sizes(block.name, module, tensors, kept, more)
             costs.append(replace(sizes, forward_s=forward_s, backward_s=backward_s, update_s=update_s))
@@ -232,19 +233,19 @@ def _sizes(name: str, module: nn.Module, outputs: Tensors, kept: int, more: int 
 
 
 def _update_s(
-    parameters: Sequence[nn.Parameter], make_step: MakeStep, clock: Callable[[], float], *, repeats: int
+    parameters: dict[str, nn.Parameter], make_step: MakeStep, clock: Callable[[], float], *, repeats: int
 ) -> float:
     """Return the median time of an optimiser step, excluding the first, which allocates the state."""
-    trained = [parameter for parameter in parameters if parameter.requires_grad]
+    trained = [(name, parameter) for name, parameter in parameters.items() if parameter.requires_grad]
     if not trained:
         return 0.0
-    for parameter in trained:
+    for _, parameter in trained:
         parameter.grad = torch.ones_like(parameter)
     step, ends = make_step(trained), []
     for _ in range(1 + repeats):
         step()
         ends.append(clock())
-    for parameter in trained:
+    for _, parameter in trained:
         parameter.grad = None
     return median(end - start for start, end in pairwise(ends))
 

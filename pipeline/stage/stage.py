@@ -117,6 +117,8 @@ class Stage:
     def _build_optimizer(self, factory: OptimizerFactory) -> None:
         self._groups = _decay_groups(self.weights, self.options.decay_norm_and_bias)
         leaves = self.weights.newest.leaves
+        for group in self._groups:
+            group["param_names"] = [self.weights.slots[i].name for i in group["slots"]]
         self.optimizer = build_optimizer(
             factory, [group | {"params": [leaves[i] for i in group["slots"]]} for group in self._groups]
         )

@@ -50,7 +50,7 @@ from pipeline.train.device_setup import set_up_device
 from pipeline.train.evaluate import evaluate
 from pipeline.train.legacy_arguments import drop_ignored_options, with_log_lines
 from pipeline.train.lr.large_batch import describe_large_batch, with_macrobatch
-from pipeline.train.lr.schedules import with_scaled_lr
+from pipeline.train.lr.schedules import muon_matrices, with_scaled_lr
 from pipeline.train.output_paths import check_outputs_writable, rank_outputs
 from pipeline.train.partitioning import balanced_partition, resolve_partition, static_partition
 from pipeline.train.plan import NO_SLOWDOWNS, RunPlan, Task, plan_run, with_launch_order
@@ -223,6 +223,7 @@ def _plan_and_check(settings: Settings, task: Task, collectives: Collectives) ->
     )
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
     rank_zero_logger.info(describe_run(plan, world))
+    _log_muon(settings, task)
     check_memory(plan, task, world, profile=profile)
     collectives.connect()
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))  # now the same on all ranks
@@ -244,7 +245,13 @@ def dry_run(settings: Settings, task: Task, world: World, *, elastic: bool) -> N
     plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, elastic=elastic)
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
     logger.info(describe_run(plan, world))
+    _log_muon(settings, task)
     log_memory_estimate(plan, task, world, profile=profile, elsewhere=elsewhere)
+
+
+def _log_muon(settings: Settings, task: Task) -> None:
+    if matrices := muon_matrices(settings, task.model):
+        rank_zero_logger.info(f"Muon updates {len(matrices)} hidden matrices, and AdamW all other parameters")
 
 
 def warn_if_slowdown_unused(slowdowns: Slowdowns, places: Sequence[Place], lasted_s: float, name: str) -> None:

@@ -5,7 +5,7 @@ Each comes from the first of these that has it:
     1. the command line, or a value passed to `Settings`
     2. the checkpoint that is resumed, unless the run changes to a synchroniser with another default
     3. the synchroniser's defaults, under `--optimizer sgd`
-    4. the default of the option
+    4. the default of the option; under `--optimizer muon`, torch's momentum for Muon
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 FIELDS = ("momentum", "learning_rate")
 REDUCED_MOMENTUM = 0.5
+MUON_MOMENTUM = 0.95
 # Error feedback delivers part of each gradient late, which acts like additional momentum.
 DELAYED_BY_COMPRESSION = ("ef_sgd", "dist_sync", "hetpipe")
 
@@ -104,7 +105,10 @@ def _with_order(settings: Settings, *, synchronised: bool, stored: Mapping[str, 
 
 
 def _unset(settings: Settings) -> dict[str, float]:
-    return {name: float(value) for name in FIELDS if isinstance(value := getattr(settings, name), Default)}
+    unset = {name: float(value) for name in FIELDS if isinstance(value := getattr(settings, name), Default)}
+    if settings.optimizer == "muon" and "momentum" in unset:
+        unset["momentum"] = MUON_MOMENTUM
+    return unset
 
 
 def _as_options(values: Mapping[str, float]) -> str:

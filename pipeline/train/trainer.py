@@ -409,7 +409,7 @@ class Trainer:
             self.task.model,
             self.plan.counts,
             self.world.stage,
-            choose_optimizer(settings, self.task.optimizer, threads=self.world.identity.threads),
+            choose_optimizer(settings, self.task.optimizer, self.task.model, threads=self.world.identity.threads),
             seed=settings.seed,
             criterion=self.task.criterion,
             in_flight=schedules.max_in_flight(self.plan.schedule, spec, self.world.stage),

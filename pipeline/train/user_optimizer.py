@@ -18,6 +18,7 @@ from torch import Tensor
 
 from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
+from pipeline.models.layered import LayeredModel
 from pipeline.settings import Settings
 from pipeline.stage.optim.base import OptimizerFactory
 from pipeline.stage.optim.bound import MEMBER_LISTS, BoundOptimizer, OptimizerBinder
@@ -61,13 +62,13 @@ def check_synchroniser(settings: Settings, user: UserOptimizer | None) -> None:
 
 
 def choose_optimizer(
-    settings: Settings, user: UserOptimizer | None, *, threads: bool
+    settings: Settings, user: UserOptimizer | None, model: LayeredModel, *, threads: bool
 ) -> OptimizerFactory | OptimizerBinder:
     """Return the source of a stage's optimiser; workers that are `threads` get a copy each of a user's object."""
     check_synchroniser(settings, user)
     if user is not None:
         return user.copy() if threads else user
-    return PluginOptimizer(settings) if is_plugin(settings.optimizer) else make_optimizer_factory(settings)
+    return PluginOptimizer(settings) if is_plugin(settings.optimizer) else make_optimizer_factory(settings, model)
 
 
 def check_splittable(bound: BoundOptimizer | None, *, workers: int) -> None:

@@ -33,7 +33,7 @@ class OptimizerConfig(TrainingConfig):
         "sgd",
         "optimiser",
         group="optimiser",
-        choices=("sgd", "adamw", "lars", "lamb", "lbsgd", "adam", "rmsprop", "adagrad", "signum"),
+        choices=("sgd", "adamw", "lars", "lamb", "lbsgd", "adam", "rmsprop", "adagrad", "signum", "muon"),
         plugin=True,
         task_defaults={"bert": "adamw"},
     )
@@ -41,24 +41,26 @@ class OptimizerConfig(TrainingConfig):
         Default(0.1), "learning rate after the warm-up", ge=0, task_defaults={"bert": Default(1e-4)}
     )
     momentum: float = flag(
-        Default(0.9), "momentum of sgd, lars, lbsgd and signum; some synchronisers default to less", ge=0
+        Default(0.9),
+        "momentum of sgd, lars, lbsgd, signum and muon (0.95 there); some synchronisers default to less",
+        ge=0,
     )
     nesterov: bool = flag(False, "use Nesterov momentum")
     adam_betas: tuple[float, float] = flag(
         (0.9, 0.999),
-        "decay rates of the two moments of adam, adamw and lamb",
+        "decay rates of the two moments of adam, adamw, lamb and muon's AdamW",
         convert=parse_betas,
         metavar="B1,B2",
-        requires_optimizer=("adamw", "lamb", "adam"),
+        requires_optimizer=("adamw", "lamb", "adam", "muon"),
     )
     adam_eps: float | None = flag(
         None,
-        "epsilon in the denominator of the update (default: adamw 1e-7, lamb 1e-6, adam 1e-8)",
+        "epsilon in the denominator of the update (default: adamw and muon 1e-7, lamb 1e-6, adam 1e-8)",
         gt=0,
-        requires_optimizer=("adamw", "lamb", "adam"),
+        requires_optimizer=("adamw", "lamb", "adam", "muon"),
     )
     weight_decay: float = flag(
-        5e-4, "weight decay: decoupled for adamw and lamb, else an L2 penalty", ge=0, task_defaults={"bert": 0.01}
+        5e-4, "weight decay: decoupled for adamw, lamb and muon, else an L2 penalty", ge=0, task_defaults={"bert": 0.01}
     )
     no_decay_norm_bias: bool = flag(False, "no weight decay on normalisation layers and biases")
     clip_grad_norm: float | None = flag(None, "clip the gradient to this L2 norm, taken over all stages", gt=0)
@@ -113,7 +115,7 @@ class LearningRateConfig(OptimizerConfig):
         0.0,
         "learning rate at the start of the warm-up",
         ge=0,
-        requires_optimizer=("sgd", "adamw", "lars", "lamb", "adam"),
+        requires_optimizer=("sgd", "adamw", "lars", "lamb", "adam", "muon"),
     )
     lr_milestones: tuple[int, ...] | None = flag(
         None,

@@ -8,6 +8,7 @@ All arguments are plain values, so that they can be sent to a parameter server.
 from __future__ import annotations
 
 import inspect
+from collections.abc import Collection
 from functools import partial
 from typing import Any
 
@@ -17,6 +18,7 @@ from pipeline.errors import UserError
 from pipeline.stage.optim.base import OptimizerFactory
 from pipeline.stage.optim.lamb import Lamb
 from pipeline.stage.optim.lars import Lars, lbsgd_rates
+from pipeline.stage.optim.muon import MuonWithAdamW
 from pipeline.stage.optim.mxnet import Adagrad, SignMomentum
 
 
@@ -48,16 +50,17 @@ def make_optimizer(
     eps: float | None = None,
     warmup_strategy: str = "linear",
     fused: bool = True,
+    hidden: Collection[str] | None = None,
 ) -> OptimizerFactory:
     """Return a function that builds the named optimiser from parameters or parameter groups.
 
     SGD: g += decay w; v = momentum v + g; w -= lr v. AdamW decouples the decay. `eps` defaults to SDPipe's 1e-7 for
     AdamW, and to the papers' 1e-6 for LAMB and 1e-8 for Adam. lbsgd is SGD whose warm-up is up to the caller, except
-    that `warmup_strategy="lars"` gives each layer its own rate.
+    that `warmup_strategy="lars"` gives each layer its own rate. `hidden` names the matrices that Muon updates.
 
     torch's fused steps make one pass over memory, which is 3 to 6 times faster on a CPU. Splitting a flat tensor does
-    not change their results if the parts are multiples of 16 elements; in a tail the last bit may differ. LARS, LAMB
-    and lbsgd with "lars" need whole parameters, not a flat tensor or a slice of one.
+    not change their results if the parts are multiples of 16 elements; in a tail the last bit may differ. LARS, LAMB,
+    Muon and lbsgd with "lars" need whole parameters, not a flat tensor or a slice of one.
 
     Raises:
         UserError: the name is unknown.
@@ -67,6 +70,7 @@ def make_optimizer(
     adamw = partial(torch.optim.AdamW, lr=learning_rate, betas=betas, weight_decay=weight_decay, fused=fused)
     lars = partial(Lars, lr=learning_rate, momentum=momentum, weight_decay=weight_decay)
     lamb = partial(Lamb, lr=learning_rate, betas=betas, weight_decay=weight_decay)
+    muon = partial(MuonWithAdamW, lr=learning_rate, momentum=momentum, betas=betas, weight_decay=weight_decay)
     factories: dict[str, OptimizerFactory] = {
         "sgd": sgd,
         "adamw": partial(adamw, eps=1e-7 if eps is None else eps),
@@ -77,6 +81,7 @@ def make_optimizer(
         "rmsprop": partial(torch.optim.RMSprop, lr=learning_rate, alpha=0.9, weight_decay=weight_decay),
         "adagrad": partial(Adagrad, lr=learning_rate, weight_decay=weight_decay),
         "signum": partial(SignMomentum, lr=learning_rate, momentum=momentum, weight_decay=weight_decay),
+        "muon": partial(muon, eps=1e-7 if eps is None else eps, fused=fused, hidden=hidden),
     }
     if name not in factories:
         raise UserError(f"unknown optimizer {name!r}; choose from {', '.join(factories)}")

@@ -11,4 +11,5 @@ OPTIMIZERS: dict[str, str] = {
     "rmsprop": "RMSprop (Tieleman and Hinton, 2012) with a smoothing constant of 0.9",
     "adagrad": "Adagrad (Duchi et al., 2011), as in MXNet",
     "signum": "Signum (Bernstein et al., 2018): steps by the sign of the momentum, as in MXNet",
+    "muon": "Muon (Jordan et al., 2024) for hidden weight matrices, and `adamw` for all other parameters",
 }

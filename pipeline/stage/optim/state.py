@@ -1,6 +1,6 @@
 """Per-parameter optimiser state: momenta shaped like the parameter, and a step count.
 
-state[parameter]    momentum_buffer                  SGD with momentum
+state[parameter]    momentum_buffer                  SGD with momentum; Muon's matrices
                     velocity                         LARS with momentum
                     exp_avg, exp_avg_sq, step        Adam, AdamW, LAMB; the step count is for bias correction
 """
@@ -16,6 +16,7 @@ from torch import Tensor
 from pipeline.stage.optim.gradient_stash import GradientStash
 from pipeline.stage.optim.lamb import Lamb
 from pipeline.stage.optim.lars import VELOCITY, Lars
+from pipeline.stage.optim.muon import MATRIX_MOMENTA, OTHER_MOMENTA, MuonWithAdamW
 from pipeline.stage.optim.mxnet import MOMENTUM, SQUARES, Adagrad, SignMomentum
 
 STEP = "step"
@@ -68,6 +69,8 @@ def state_keys(optimizer: torch.optim.Optimizer) -> frozenset[str] | None:
         return frozenset({SQUARES})
     if isinstance(optimizer, torch.optim.RMSprop) and not optimizer.defaults["momentum"]:
         return frozenset({STEP, "square_avg"})
+    if isinstance(optimizer, MuonWithAdamW):  # a parameter has either Muon's keys or AdamW's
+        return frozenset({STEP, *MATRIX_MOMENTA, *OTHER_MOMENTA})
     if isinstance(optimizer, Lamb):
         return frozenset({STEP, "exp_avg", "exp_avg_sq"})
     if isinstance(optimizer, torch.optim.Adam | torch.optim.AdamW):
@@ -75,6 +78,14 @@ def state_keys(optimizer: torch.optim.Optimizer) -> frozenset[str] | None:
             {STEP, "exp_avg", "exp_avg_sq"} | ({"max_exp_avg_sq"} if optimizer.defaults["amsgrad"] else set())
         )
     return None
+
+
+def max_momenta(optimizer: torch.optim.Optimizer) -> int:
+    """Return the most momenta that this optimiser keeps for one parameter; 1 for an unknown optimiser."""
+    if isinstance(optimizer, MuonWithAdamW):
+        return len(OTHER_MOMENTA)
+    known = state_keys(optimizer)
+    return 1 if known is None else len(known - {STEP})
 
 
 def allocate_state(key: str, shape: torch.Size, parameter: Tensor, group: Mapping[str, Any]) -> Tensor:

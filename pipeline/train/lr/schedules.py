@@ -12,15 +12,19 @@ import dataclasses
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from types import MappingProxyType
 
 from pipeline.core.config.optimizer import LearningRateConfig, OptimizerConfig
 from pipeline.core.options.piecewise_lr import Piece, lr_at, parse_lr_pieces
 from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
+from pipeline.models.hidden_matrices import hidden_matrices
+from pipeline.models.layered import LayeredModel
 from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.optim.gradient_stash import GradientStash
+from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.stage import OptimizerFactory
 from pipeline.sync import make_synchroniser
 from pipeline.sync.config import SyncConfig
@@ -34,10 +38,13 @@ STEP_FACTOR = 0.1
 POLY_POWER = 2.0
 
 
-def make_optimizer_factory(settings: SyncConfig) -> OptimizerFactory:
+def make_optimizer_factory(settings: SyncConfig, model: LayeredModel | None = None) -> OptimizerFactory:
     """Return the factory of the run's optimiser; if parameter servers update, one that only stashes the gradients.
 
     For a plugin, which `PluginOptimizer` builds, it is AdamW: a stand-in for estimates of time and memory.
+
+    Args:
+        model: for Muon, which then needs named parameters; without it, every matrix counts as hidden.
     """
     if is_plugin(settings.optimizer):
         return make_optimizer("adamw", learning_rate=settings.learning_rate)
@@ -54,7 +61,26 @@ def make_optimizer_factory(settings: SyncConfig) -> OptimizerFactory:
         betas=settings.adam_betas,
         eps=settings.adam_eps,
         warmup_strategy=settings.warmup_strategy,
+        hidden=None if model is None else muon_matrices(settings, model),
     )
+
+
+def muon_matrices(settings: OptimizerConfig, model: LayeredModel) -> frozenset[str]:
+    """Return the names of the weights that Muon updates; none under another optimiser.
+
+    Raises:
+        UserError: the optimiser is Muon, and the model has no hidden matrix.
+    """
+    if settings.optimizer != "muon":
+        return frozenset()
+    with nullcontext() if GENERATOR_LOCK.held_by_this_thread() else GENERATOR_LOCK:  # building blocks draws numbers
+        names = hidden_matrices(model)
+    if not names:
+        raise UserError(
+            f"--optimizer muon with {model.name}: expected 2-D weights other than embeddings, tied weights and the "
+            "output head, and it has none; choose --optimizer adamw"
+        )
+    return names
 
 
 SCALES: Mapping[str, Callable[[float], float]] = MappingProxyType(

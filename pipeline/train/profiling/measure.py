@@ -161,7 +161,7 @@ def quick_block_costs(settings: Settings, task: Task, device: torch.device) -> t
 
 def _one_pass(settings: Settings, task: Task, device: torch.device) -> Callable[..., list[BlockCost]]:
     """Return a function that profiles all blocks once; measuring their sizes warms them up."""
-    batch, optimizer = microbatch_size(settings), make_optimizer_factory(settings)
+    batch, optimizer = microbatch_size(settings), make_optimizer_factory(settings, task.model)
     once = partial(
         profile_blocks, task.model, batch=batch, device=device, clock=perf_counter, repeats=3, warmup=0,
         autocast=AMP[settings.amp], loss=task.first_loss(batch, device),

@@ -29,7 +29,7 @@ from pipeline.models.replay.cut import CutModel
 from pipeline.placement import Place
 from pipeline.settings import Settings
 from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
-from pipeline.stage.optim.state import STEP, state_keys
+from pipeline.stage.optim.state import max_momenta
 from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.sync.config import SyncConfig
@@ -178,9 +178,7 @@ def num_moments(settings: SyncConfig) -> int:
     """Return the number of optimiser state values per weight."""
     if momentum_before_compression(settings):  # the synchroniser keeps it in the optimiser's place
         return int(settings.momentum > 0)
-    optimizer = build_optimizer(make_optimizer_factory(settings), [nn.Parameter(torch.zeros(1))])
-    known = state_keys(optimizer)
-    return 1 if known is None else len(known - {STEP})
+    return max_momenta(build_optimizer(make_optimizer_factory(settings), [nn.Parameter(torch.zeros(1))]))
 
 
 def memory_table(found: Sequence[WorkerMemory]) -> str:
