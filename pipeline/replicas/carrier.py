@@ -1,7 +1,8 @@
 """The data plane of elastic replicas: the interface that moves tensors between the members of a round.
 
-Peer-to-peer TCP (`p2p/communicator.py`) is the default carrier. Control messages, state for joining replicas,
-parameter-server traffic and whatever a background thread sends always use TCP, whichever carrier serves the rounds.
+Peer-to-peer TCP (`p2p/communicator.py`) is the default carrier, and shared memory (`shm/`) replaces it between the
+replicas of one host. NCCL (`nccl/`) is optional. Control messages, requests and state for joining replicas never pass
+through a carrier.
 """
 
 from __future__ import annotations

@@ -42,12 +42,14 @@ from pipeline.replicas.parameter_server import sharding
 from pipeline.replicas.parameter_server.discovery import find_servers, lookup_server
 from pipeline.replicas.parameter_server.health_check import watch
 from pipeline.replicas.parameter_server.recovery import ServerRecovery
+from pipeline.replicas.shm.carrier import SharedMemoryCarrier
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 from pipeline.report.event_log import EventLog
 from pipeline.report.training_log import AsynchronousExchange, MetricsExchange
 from pipeline.sync import make_synchroniser
 from pipeline.sync.registry import GOSSIPING
 from pipeline.transport import device_waiter
+from pipeline.transport.shared_memory import log_fallback
 
 if TYPE_CHECKING:
     from pipeline.settings import Settings
@@ -265,10 +267,29 @@ class ElasticCollectives:
 
     def report_tcp_fallback(self, reason: str) -> None:
         """Log one warning for the whole job: that of the first worker that falls back."""
+        if self._is_first_to_report("tcp fallback"):
+            logger.warning(f"--replica-transport nccl: falling back to TCP, because {reason}", extra=STDOUT)
+
+    def shared_memory_carrier(self, name: str) -> SharedMemoryCarrier | None:
+        """Return a new carrier for the rounds of one thread; None if no other replica may share this one's memory."""
+        world = self.world
+        hosts = {place.pipeline: place.host for place in world.places if place.stage == world.stage}
+        local = {pipeline for pipeline, host in hosts.items() if host == hosts[world.pipeline]} - {world.pipeline}
+        if self.settings.no_shared_memory or not local:
+            return None
+        carrier = SharedMemoryCarrier(self.elastic_group.p2p, name, local, report=self._report_no_shared_memory)
+        self.elastic_group.carriers.append(carrier)
+        return carrier
+
+    def _report_no_shared_memory(self, reason: str) -> None:
+        if self._is_first_to_report("shared memory fallback"):
+            log_fallback(reason)
+
+    def _is_first_to_report(self, what: str) -> bool:
         mine = [self.world.rank, self.world.incarnation]
         with suppress(*DEFERRED_ERRORS):
-            if self.elastic_group.client.first("tcp fallback", mine).result() == mine:
-                logger.warning(f"--replica-transport nccl: falling back to TCP, because {reason}", extra=STDOUT)
+            return bool(self.elastic_group.client.first(what, mine).result() == mine)
+        return False
 
     # --- checkpoint writers
 
@@ -389,5 +410,7 @@ class ElasticCollectives:
         if self._nccl is not None:
             self._nccl.close()
         self.elastic_group.p2p.close()
+        for carrier in self.elastic_group.carriers:
+            carrier.close()
         self.world.close()
         self._joined = False

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.core.peers import Peer, returning_server, server
 from pipeline.replicas.p2p.tcp import TcpCommunicator
+from pipeline.replicas.shm.carrier import SharedMemoryCarrier
 from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.report.event_log import EventLog
 from pipeline.sync.protocol import Slice
@@ -29,6 +30,7 @@ class ElasticGroup:
 
     Attributes:
         lost: the pipelines that were lost, in order.
+        carriers: this worker's carriers through shared memory.
         servers: the addresses of the parameter servers.
         shares: the fraction of this stage that each server holds.
         copies: the number of servers that hold each slice.
@@ -49,6 +51,7 @@ class ElasticGroup:
         self._stages = stages
         self.stats = MixStats()
         self.lost: list[int] = []
+        self.carriers: list[SharedMemoryCarrier] = []
         self._segment = -1  # before the first segment
         self._calls: Counter[str] = Counter()
 
@@ -65,6 +68,12 @@ class ElasticGroup:
             copies=self.copies,
         )
 
+    def release_buffers(self) -> None:
+        """Free the memory that rounds keep for reuse; no round may be running."""
+        self.p2p.memory.clear()
+        for carrier in self.carriers:
+            carrier.release()
+
     # --- membership
 
     def on_lost(self, pipeline: int, generation: int) -> None:
@@ -72,6 +81,8 @@ class ElasticGroup:
         self.lost.append(pipeline)
         self.update_peers()
         self.p2p.lost(pipeline, generation)
+        for carrier in self.carriers:
+            carrier.forget(pipeline)
 
     def on_joined(self, pipeline: int, generation: int) -> None:
         self.update_peers()

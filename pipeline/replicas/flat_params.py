@@ -100,6 +100,16 @@ class StageVector:
         flats = list(self._stage.weights.newest.flats.values())
         return flats[0] if len(flats) == 1 else torch.cat([flat.to(self._dtype) for flat in flats] or [self.empty()])
 
+    @property
+    def is_one_buffer(self) -> bool:
+        """Whether the vector consists of weights of one dtype, and nothing else."""
+        return list(self._sizes) == [self._dtype] and not self._extras()
+
+    def writable_weights(self) -> Tensor:
+        """Return the live vector, which `is_one_buffer`, for changing it in place as `write` does."""
+        self._stage.make_writable()
+        return self._stage.weights.newest.flats[self._dtype]
+
     def empty(self) -> Tensor:
         """Return zeros of the shape of the weights, (weights,)."""
         return torch.zeros(self.weights, dtype=self._dtype, device=self._stage.weights.device)

@@ -113,6 +113,9 @@ class Mixer:
                 self._run_inline(lambda x: self._sync.renew(x, self.step))
             self._comm_context.stats.add_time(waiting_s=self._now() - started)
 
+    def before_last_backward(self) -> None:
+        return None
+
     def request(self, rate: float) -> None:
         """Prepare for an update with this learning rate."""
         self._rate = rate

@@ -1,0 +1,99 @@
+"""The mixer of plain partial reduce and matched AD-PSGD on CPUs, whose round is one blocking average of the weights.
+
+It saves the two copies that a general round makes, by averaging the live weights in place. Under partial reduce it also
+hides the coordinator's round trip behind a backward pass that is about as short:
+
+    short backward    F  J B  U W X        the reply arrives during B; partners wait for B, which costs them little
+    long backward     F  B  J U W X        partners must not wait for a backward that takes long, or pauses at times
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+from pipeline.errors import GroupBroken
+from pipeline.replicas.flat_params import StageVector
+from pipeline.replicas.mixers import Mixer
+from pipeline.replicas.shm.carrier import SharedMemoryCarrier
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS
+from pipeline.sync.model_averaging.adpsgd import MatchedAdPsgd
+from pipeline.sync.model_averaging.partial_reduce import PartialReduce
+from pipeline.sync.protocol import Synchroniser
+
+SHORT_BACKWARD_S = 0.005  # about the time that forming a group takes on a busy host
+HISTORY_SIZE = 64  # backward passes
+
+
+def is_plain_group_mean(sync: Synchroniser) -> bool:
+    """Whether every round of `sync` is a blocking average of the weights and nothing else; a subclass may do more."""
+    return type(sync) in (PartialReduce, MatchedAdPsgd) and sync.timing == "blocking"
+
+
+class BackwardTimes:
+    """The durations of a replica's recent backward passes, without the first, which includes warming up."""
+
+    def __init__(self) -> None:
+        self._recent: deque[float] = deque(maxlen=HISTORY_SIZE)
+        self._warm = False
+
+    def record(self, seconds: float) -> None:
+        if self._warm:
+            self._recent.append(seconds)
+        self._warm = True
+
+    @property
+    def short(self) -> bool:
+        """Whether they are short on average, pauses included, and the latest was no outlier."""
+        recent = self._recent
+        return bool(recent) and sum(recent) <= SHORT_BACKWARD_S * len(recent) and recent[-1] <= 2 * SHORT_BACKWARD_S
+
+
+class GroupMeanMixer(Mixer):
+    """A `Mixer` for weights on a CPU and a synchroniser that `is_plain_group_mean`; it gives the same results.
+
+    Args:
+        asks_early: whether a group may be requested before a short backward pass.
+    """
+
+    _weights: StageVector
+
+    def __init__(self, *values: Any, asks_early: bool, **options: Any) -> None:
+        super().__init__(*values, **options)
+        self._asks_early, self._backwards = asks_early, BackwardTimes()
+        self._backward_began: float | None = None
+        self._asked_early = False
+
+    def before_last_backward(self) -> None:
+        if self._asks_early and self._backwards.short:
+            super()._ask()
+            self._asked_early = True
+        self._backward_began = self._now()
+
+    def _ask(self) -> None:
+        if self._backward_began is not None:
+            self._backwards.record(self._now() - self._backward_began)
+        if not self._asked_early:
+            super()._ask()
+        self._backward_began, self._asked_early = None, False
+
+    def _start(self) -> None:
+        context, carrier = self._comm_context, self._comm_context.carrier
+        if not isinstance(carrier, SharedMemoryCarrier) or not self._weights.is_one_buffer:
+            super()._start()
+            return
+        asked, self._asked = self._asked, None
+        try:
+            group = context.record_group(asked or context.groups.ready(self.step))
+        except DEFERRED_ERRORS:
+            return
+        if len(group.members) == 1 or context.groups.fenced:
+            return
+        with self._guard:
+            x = self._weights.writable_weights()
+        try:
+            carrier.average_in_place(x, group.members, group.round, generations=group.generations, guard=self._guard)
+        except GroupBroken:
+            context.stats.record_broken()
+        else:
+            self._momentum.mixed(self._rate)

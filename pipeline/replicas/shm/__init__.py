@@ -1,0 +1,1 @@
+"""Rounds between the elastic replicas of one host, through shared memory."""

@@ -1,0 +1,257 @@
+"""The carrier between the elastic replicas of one host: shared memory where it can be used, and otherwise TCP.
+
+    average     two members, or small tensors    each posts its tensor, and sums all of them in member order
+                otherwise                        reduce-scatter, then all-gather, as over TCP
+    exchange    payloads pass through the outbox a window at a time, so that it holds no further copy of the weights
+
+A group may mix members of this host with others, which need not use this carrier. See `round.py` for the protocol.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from itertools import count, islice
+from typing import Any
+
+from torch import Tensor
+
+from pipeline.core.peers import Peer
+from pipeline.replicas.p2p.allreduce import SMALL_BYTES, mean_of, shaped_like, split
+from pipeline.replicas.p2p.communicator import Communicator
+from pipeline.replicas.p2p.frames import LOOPBACK_BUFFER_BYTES, View, stream_id, view_of
+from pipeline.replicas.p2p.host_copies import HostCopier
+from pipeline.replicas.p2p.packing import pack, unpack
+from pipeline.replicas.shm.outbox import Pieces, copy_pieces
+from pipeline.replicas.shm.peers import LocalPeers
+from pipeline.replicas.shm.round import Reader, SharedRound, wait_for_readers
+from pipeline.sync.comm_ops import Payload
+
+SMALL_ON_HOST_BYTES = 4 << 20  # up to this size, reading every member's whole tensor is faster than two phases
+WINDOW_BYTES = LOOPBACK_BUFFER_BYTES  # the memory of the socket buffer that it replaces
+_TOTAL = struct.Struct("=Q")  # the length of an exchanged payload, in front of it
+
+
+class SharedMemoryCarrier:
+    """A `Carrier` for one thread at a time. It must exist before a peer's first round with this member.
+
+    Args:
+        p2p: carries the handshakes, and whatever cannot go through shared memory.
+        name: pairs this carrier with its counterparts, if a replica has several.
+        local: the other pipelines whose replica has this host's name.
+        report: is called with the reason for the first fallback to TCP.
+    """
+
+    def __init__(
+        self, p2p: Communicator, name: str, local: Collection[int], *, report: Callable[[str], object]
+    ) -> None:
+        self._p2p, self._copier = p2p, HostCopier(p2p.waiter)
+        self._report, self._reported = report, False
+        self._peers = LocalPeers(p2p, f"outbox of {name}", local, self._note)
+        self._readers: dict[int, Reader] = {}
+
+    # --- averages
+
+    def average(
+        self,
+        x: Tensor,
+        members: Sequence[int],
+        round: int,
+        *,
+        part: int = 0,
+        generations: Mapping[int, int] | None = None,
+    ) -> Tensor:
+        """Return the mean of the members' x as a new tensor, with the same bits as over TCP."""
+        if x.dim() != 1 or not x.numel() or self._peers.local.isdisjoint(members):
+            return self._p2p.average(x, members, round, part=part, generations=generations)
+        host = self._copier.to_host([x.detach()])[0].contiguous()
+        with self._round(round, members, generations) as active:
+            if self._in_one_phase(host, members):
+                mean = mean_of(self._swap_whole(active, host, part), self._p2p.memory.like(host))
+                active.confirm()
+            else:
+                mean = self._scatter_gather(active, host, part)
+        return self._copier.to_device(mean, x.device)
+
+    def average_in_place(
+        self,
+        x: Tensor,
+        members: Sequence[int],
+        round: int,
+        *,
+        generations: Mapping[int, int] | None,
+        guard: AbstractContextManager[Any],
+    ) -> None:
+        """Replace x, contiguous (n,) in host memory, with what `average` returns. If it raises, x is unchanged.
+
+        The copy of x in the outbox serves to undo an unconfirmed mean. `guard` is held while x is being changed.
+        """
+        if self._peers.local.isdisjoint(members) or not self._in_one_phase(x, members):
+            mean = self.average(x, members, round, generations=generations)
+            with guard:
+                x.copy_(mean)
+            return
+        with self._round(round, members, generations) as active:
+            parts, posted = self._swap_whole(active, x, 0), active.posted()
+            before = self._p2p.memory.like(x).copy_(x) if posted is None else posted.view(x.dtype)
+            parts[2:] = [before if each is x else each for each in parts[2:]]  # by then x holds a partial sum
+            with guard:
+                try:
+                    mean_of(parts, x)
+                    active.confirm()
+                except BaseException:
+                    x.copy_(before)
+                    raise
+
+    def _in_one_phase(self, x: Tensor, members: Sequence[int]) -> bool:
+        """Whether every member reads all of x. All members decide alike, also those that use TCP alone."""
+        if len(members) == 2 or x.nbytes <= SMALL_BYTES:
+            return True
+        return x.nbytes <= SMALL_ON_HOST_BYTES and len(self._peers.local.intersection(members)) == len(members) - 1
+
+    def _swap_whole(self, active: SharedRound, x: Tensor, part: int) -> list[Tensor]:
+        """Give x to all members, and return all their tensors in member order."""
+        members = list(active.tcp.generations)
+        others = [member for member in members if member != self._p2p.pipeline]
+        counted = 1.0 if x.nbytes <= SMALL_BYTES else 2 / len(members)  # as much as a network would carry
+        return self._in_order(active, active.swap(dict.fromkeys(others, (view_of(x),)), 2 * part, counted=counted), x)
+
+    def _scatter_gather(self, active: SharedRound, x: Tensor, part: int) -> Tensor:
+        members, result = list(active.tcp.generations), self._p2p.memory.like(x)
+        chunks = dict(zip(members, split(x, members), strict=True))
+        means = dict(zip(members, split(result, members), strict=True))
+        mine, mean = chunks.pop(self._p2p.pipeline), means.pop(self._p2p.pipeline)
+        for peer in means.keys() - active.linked.keys():
+            active.tcp.post(peer, 2 * part + 1, means[peer])
+        scattered = {peer: (view_of(chunk),) for peer, chunk in chunks.items()}
+        mean_of(self._in_order(active, active.swap(scattered, 2 * part), mine), mean)
+        active.confirm()
+        for peer, memory in active.swap(dict.fromkeys(means, (view_of(mean),)), 2 * part + 1).items():
+            if memory.data_ptr() != means[peer].data_ptr():
+                copy_pieces([view_of(_as_part(memory, means[peer], active, peer))], view_of(means[peer]))
+        active.confirm()
+        return result
+
+    @staticmethod
+    def _in_order(active: SharedRound, theirs: Mapping[int, Tensor], mine: Tensor) -> list[Tensor]:
+        members = active.tcp.generations
+        return [_as_part(theirs[member], mine, active, member) if member in theirs else mine for member in members]
+
+    # --- broadcasts and exchanges
+
+    def broadcast_from(
+        self,
+        x: Tensor,
+        members: Sequence[int],
+        round: int,
+        root: int,
+        *,
+        part: int = 0,
+        generations: Mapping[int, int] | None = None,
+    ) -> Tensor:
+        """Over TCP: it happens once in a run, and the root must not wait for its receivers."""
+        return self._p2p.broadcast_from(x, members, round, root, part=part, generations=generations)
+
+    def exchange(
+        self,
+        payloads: Mapping[Peer, Payload],
+        stream: str,
+        number: int | None = None,
+        *,
+        generations: Mapping[int, int] | None = None,
+    ) -> Mapping[Peer, Payload | None]:
+        """Each pair chooses for itself. Requests, which have no `number`, go over TCP."""
+        if number is None or self._peers.local.isdisjoint(payloads):
+            return self._p2p.exchange(payloads, stream, number, generations=generations)
+        packed = self._pack(payloads)
+        with self._round(number, sorted((self._p2p.pipeline, *payloads)), generations, stream_id(stream)) as active:
+            remote = [peer for peer in payloads if peer not in active.linked]
+            active.tcp.send_pieces({peer: packed[peer] for peer in remote}, 0)
+            received = self._swap_in_windows(active, {peer: packed[peer] for peer in active.linked})
+            received.update(zip(remote, active.tcp.collect_bytes(remote, 0), strict=True))
+        return {peer: unpack(received[peer]) for peer in payloads}
+
+    def _pack(self, payloads: Mapping[Peer, Payload]) -> dict[Peer, Pieces]:
+        """Serialise each peer's payload; peers with the same payload get the same pieces."""
+        distinct = {id(payload): payload for payload in payloads.values()}
+        host = iter(self._copier.to_host([tensor for payload in distinct.values() for tensor in payload]))
+        packed = {key: pack(tuple(islice(host, len(payload)))) for key, payload in distinct.items()}
+        return {peer: packed[id(payload)] for peer, payload in payloads.items()}
+
+    def _swap_in_windows(self, active: SharedRound, payloads: Mapping[Peer, Pieces]) -> dict[Peer, Tensor]:
+        """Swap payloads of any lengths with linked peers, and return theirs in new memory."""
+        lengths = {peer: sum(map(len, pieces)) for peer, pieces in payloads.items()}
+        received: dict[Peer, Tensor] = {}
+        peers = list(payloads)
+        for number in count():
+            if not peers:
+                break
+            start = number * WINDOW_BYTES
+            windows = {id(payloads[peer]): _window(payloads[peer], start, lengths[peer]) for peer in peers}
+            theirs = active.swap({peer: windows[id(payloads[peer])] for peer in peers}, number)
+            views = {peer: view_of(memory) for peer, memory in theirs.items()}
+            for peer in views.keys() - received.keys():
+                (total,) = _TOTAL.unpack_from(views[peer])
+                active.check(peer)  # a torn length must not be allocated
+                received[peer] = self._p2p.memory.take(total)
+            for peer, view in views.items():
+                copy_pieces([view[_TOTAL.size :]], view_of(received[peer])[start:])
+            active.confirm()
+            peers = [peer for peer in peers if max(lengths[peer], received[peer].nbytes) > start + WINDOW_BYTES]
+        return received
+
+    # --- memory
+
+    def forget(self, peer: Peer) -> None:
+        """Unmap the segments of a lost peer; any thread may call it."""
+        self._peers.forget(peer)
+        self._readers.pop(peer, None)
+
+    def release(self) -> None:
+        """Free the memory for payloads until the next round, once the peers have read the last one."""
+        wait_for_readers(self._p2p, self._readers, self._p2p.now() + self._p2p.timeout_s)
+        self._peers.release()
+
+    def close(self) -> None:
+        """Give up all segments."""
+        self._peers.close()
+        self._readers.clear()
+
+    @contextmanager
+    def _round(
+        self, number: int, members: Sequence[int], generations: Mapping[int, int] | None, stream: int = 0
+    ) -> Iterator[SharedRound]:
+        """Open a round. If it breaks, what this member has posted for it is withdrawn."""
+        with self._p2p.open_round(number, members, generations, stream) as tcp:
+            own = tcp.generations[self._p2p.pipeline]
+            links = {peer: self._peers.link(peer, (theirs, own)) for peer, theirs in tcp.generations.items()}
+            linked = {peer: outbox for peer, outbox in links.items() if outbox is not None}
+            active = SharedRound(self._p2p, tcp, self._peers.outbox, linked, self._readers)
+            try:
+                yield active
+            except BaseException:
+                active.withdraw()
+                raise
+            finally:
+                for peer in filter(self._p2p.is_gone, linked):  # lost during the round, which may have noted it again
+                    self.forget(peer)
+
+    def _note(self, problem: str) -> None:
+        if not self._reported:
+            self._reported = True
+            self._report(problem)
+
+
+def _as_part(memory: Tensor, like: Tensor, active: SharedRound, sender: int) -> Tensor:
+    return shaped_like(memory, like, f"pipeline {sender} sent in round {active.tcp.number}")
+
+
+def _window(pieces: Pieces, start: int, total: int) -> Pieces:
+    """Return the payload's `total` length, followed by at most `WINDOW_BYTES` of it from byte `start`."""
+    window: list[View | bytes] = [_TOTAL.pack(total)]
+    for piece in pieces:
+        if -WINDOW_BYTES < start < len(piece):
+            window.append(piece[max(0, start) : start + WINDOW_BYTES])
+        start -= len(piece)
+    return window
