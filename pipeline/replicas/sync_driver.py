@@ -24,6 +24,7 @@ from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, TooFewReplicas
 from pipeline.replicas.carrier import Carrier
 from pipeline.replicas.comm_overlap import IncomingVector
 from pipeline.replicas.p2p.communicator import Communicator
+from pipeline.replicas.parameter_server.shared_slots import LocalServers
 from pipeline.sync.comm_ops import (
     AskServers,
     Average,
@@ -147,6 +148,7 @@ class CommContext:
         shares: the fraction of this stage that each parameter server holds.
         copies: the number of servers that hold each slice.
         carrier: if set, moves the tensors of group operations in place of `communicator`.
+        local_servers: if set, reaches the servers of this host through shared memory.
     """
 
     groups: Groups
@@ -158,6 +160,7 @@ class CommContext:
     shares: tuple[float, ...] = ()
     copies: int = 1
     carrier: Carrier | None = None
+    local_servers: LocalServers | None = None
 
     @property
     def standing(self) -> ReplicaContext:
@@ -228,6 +231,9 @@ class CommContext:
                 arriving.put(values)
             return ()
 
+        ask: Callable[..., list[Payload | None]] = self.communicator.ask
+        if self.local_servers is not None and request.slice_bytes:
+            ask = partial(self.local_servers.ask, reply_bytes=request.slice_bytes)
         backoff = Backoff("reaching the servers", limit_s=self.communicator.timeout_s, began=self.communicator.now())
         while True:
             self._check_live()
@@ -235,7 +241,7 @@ class CommContext:
             if arriving is not None:
                 arriving.begin()
             try:
-                answers = self.communicator.ask(requests, request.stream, keep=keep)
+                answers = ask(requests, request.stream, keep=keep)
                 break
             except GroupBroken as broken:
                 if not is_server(broken.pipeline):

@@ -85,11 +85,14 @@ class AskServers(NamedTuple):
 
     Attributes:
         like: if given, the replies are slices of a vector like this one, (n,), and are returned as that vector.
+        slice_bytes: if set, every reply is empty or a slice of `like` of at most this size, so that the requests and
+            replies can go through shared memory.
     """
 
     questions: Sequence[tuple[Peer, Payload]]
     stream: str
     like: Tensor | None = None
+    slice_bytes: int = 0
 
 
 class Join(NamedTuple):
@@ -160,19 +163,23 @@ def exchange(
     return theirs
 
 
-def ask(questions: Sequence[tuple[Peer, Payload]], stream: str) -> CommGenerator[Sequence[Payload]]:
+def ask(
+    questions: Sequence[tuple[Peer, Payload]], stream: str, *, slice_bytes: int = 0
+) -> CommGenerator[Sequence[Payload]]:
     """Send requests to parameter servers, and return the replies in request order.
 
     Raises:
         Fenced: this pipeline was declared lost, and the servers reject it.
     """
-    answers: Sequence[Payload] = yield AskServers(questions, stream)
+    answers: Sequence[Payload] = yield AskServers(questions, stream, slice_bytes=slice_bytes)
     return answers
 
 
-def ask_for_vector(questions: Sequence[tuple[Peer, Payload]], stream: str, like: Tensor) -> CommGenerator[Tensor]:
+def ask_for_vector(
+    questions: Sequence[tuple[Peer, Payload]], stream: str, like: Tensor, *, slice_bytes: int = 0
+) -> CommGenerator[Tensor]:
     """Like `ask`, but join the replies into one new vector like `like`, (n,)."""
-    vector: Tensor = yield AskServers(questions, stream, like)
+    vector: Tensor = yield AskServers(questions, stream, like, slice_bytes)
     return vector
 
 

@@ -15,6 +15,7 @@ from pipeline.core.peers import server
 from pipeline.placement import cpu, grid
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server.shard_store import ShardStore, serve
+from pipeline.replicas.parameter_server.shared_slots import serve_slots
 from pipeline.settings import Settings
 from pipeline.train.plan import Task
 from pipeline.train.run import train
@@ -52,7 +53,9 @@ def train_in_threads(settings: Settings, task: Task, *, pipelines: int, stages: 
     layout = grid(stages, pipelines, cpu)
     size = stages * pipelines
     server_transport = TcpCommunicator(server(0), KEY, timeout_s=WAIT_S)
-    serve(server_transport, ShardStore())
+    store = ShardStore()
+    serve(server_transport, store)
+    serve_slots(server_transport, store)
     rank_info = RankInfo(
         launcher="heturun", rank=0, size=size, local_rank=0, local_size=size, host="localhost",
         placement=layout, threads=True, servers=((SERVER, "localhost"),),

@@ -49,6 +49,16 @@ class RpcConnection(Protocol):
         """Return the next reply's kind and its bytes, in a buffer from `take(nbytes)`; raises as `Communicator.ask`."""
 
 
+class Tunnel(Protocol):
+    """Carries the payloads of requests to one peer by other means, and announces them on a connection for `stream`."""
+
+    @property
+    def stream(self) -> str: ...
+
+    def over(self, connection: RpcConnection, stream: str) -> RpcConnection:
+        """Return the connection to use for requests of `stream`."""
+
+
 class Communicator(ABC):
     """One replica's endpoint among the replicas of its stage. Round numbers must ascend.
 
@@ -241,6 +251,7 @@ class Communicator(ABC):
         *,
         within_s: float | None = None,
         keep: Callable[[Payload], Payload] = lambda answer: answer,
+        tunnels: Mapping[Peer, Tunnel] | None = None,
     ) -> list[Payload | None]:
         """Send requests to peers that `serve` the stream, and return the replies in order; None where one declines.
 
@@ -249,6 +260,7 @@ class Communicator(ABC):
         Args:
             within_s: a timeout for this stream's connections in place of `timeout_s`.
             keep: applied to each reply, in order, as soon as it has arrived; its result is returned.
+            tunnels: used for these peers. Their replies are valid only during `keep`.
 
         Raises:
             GroupBroken: a peer was lost; it may have received the request.
@@ -261,7 +273,11 @@ class Communicator(ABC):
         for peer, payload in requests:
             by_peer.setdefault(peer, []).append(payload)
         with contextlib.ExitStack() as using:
-            connections = {peer: using.enter_context(self._rpc(peer, stream, within_s)) for peer in by_peer}
+            connections: dict[Peer, RpcConnection] = {}
+            for peer in by_peer:
+                tunnel = tunnels.get(peer) if tunnels else None
+                connection = using.enter_context(self._rpc(peer, stream if tunnel is None else tunnel.stream, within_s))
+                connections[peer] = connection if tunnel is None else tunnel.over(connection, stream)
             for peer, connection in connections.items():
                 connection.ask(header, map(self._pack, by_peer[peer]), in_background=several)
                 if len(connections) > 1:

@@ -1,7 +1,8 @@
 """A parameter-server process: `python -m pipeline.replicas.parameter_server.main`, with the key in HETURUN_KEY.
 
 If the synchroniser uses servers, heturun starts one for every server in the cluster file, and ends them after the
-workers. Without heturun, rank 0 starts one on its host. Replicas connect over p2p TCP, as they do to each other.
+workers. Without heturun, rank 0 starts one on its host. Replicas connect over p2p TCP, as they do to each other;
+those of this host push and pull through shared memory.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from pipeline.cluster.signals import HelperSignals
 from pipeline.core.peers import server
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server.shard_store import ShardStore, serve
+from pipeline.replicas.parameter_server.shared_slots import serve_slots
 from pipeline.report.event_log import EventLog
 
 TIMEOUT_S = 300.0
@@ -49,6 +51,7 @@ def main() -> None:
     )
     store, event_log = ShardStore(), EventLog.named(f"{name}.i{os.environ.get('HETURUN_INCARNATION', '0')}")
     serve(p2p, store)
+    serve_slots(p2p, store)
     ended = threading.Event()
     control = LauncherClient.from_environment(on_push=_end_on_signals(p2p, ended).on_push)
     if control is not None:

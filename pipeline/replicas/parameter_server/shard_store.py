@@ -52,11 +52,13 @@ class Shard:
 
     Attributes:
         made: the ledger of applied writes, by (pipeline, generation).
+        lent: a reply that has not been sent yet may refer to x, which must therefore be replaced instead of changed.
     """
 
     def __init__(self, config: Tensor, x: Tensor, *state: Tensor, start: int) -> None:
         self.lock = threading.Lock()
         self.x, self._config_json = x.clone(), config.clone()
+        self.lent = False
         rules: Mapping[str, Any] = json.loads(bytes(config.numpy()).decode())
         spec = rules.get("compressor")
         self._compressor = None if spec is None else make_compressor(spec, SyncConfig())
@@ -128,7 +130,8 @@ class Shard:
             factor = float(numbers[0]) / (
                 max(1, self._added - self._seen.get(peer, 0)) if self._scales_by_staleness else 1
             )
-            self.x = torch.add(self.x, self._decoded(payload), alpha=factor)
+            self.x = torch.add(self.x, self._decoded(payload), alpha=factor, out=None if self.lent else self.x)
+            self.lent = False
             self._added += 1
         return self.pull(peer)
 
@@ -184,7 +187,9 @@ class Shard:
         return (torch.tensor([[other, *noted] for other, noted in self._waves.items()], dtype=torch.int64).view(-1, 4),)
 
     def _decoded(self, payload: Payload) -> Tensor:
-        return payload[0] if self._compressor is None else self._compressor.decode(payload, self.x)
+        if self._compressor is None:
+            return payload[0]
+        return self._compressor.decode(tuple(each.clone() for each in payload), self.x)  # it may be read-only memory
 
 
 def _starts(numbers: Tensor) -> frozenset[int]:
@@ -220,8 +225,14 @@ class ShardStore:
         self.shards: dict[tuple[int, int], Shard] = {}
         self._lock = threading.Lock()
 
-    def answer(self, stream: str, peer: Peer, payload: Payload) -> Payload | None:
+    def answer(
+        self, stream: str, peer: Peer, payload: Payload, *, in_place: Callable[[Payload], Payload] | None = None
+    ) -> Payload | None:
         """Handle a client's request. Returns None to a pipeline of an obsolete generation.
+
+        Args:
+            in_place: for a push or pull whose payload is valid only during this call. It copies the reply away while
+                the shard is locked, and its result is returned.
 
         Raises:
             LookupError: the shard is missing, because this server was restarted.
@@ -234,6 +245,8 @@ class ShardStore:
             with self._lock:
                 if place not in self.shards:
                     self.shards[place] = Shard(*payload[1:], start=heading.start)
+        if stream == "offer" and in_place is not None:  # the shard keeps it
+            payload = tuple(each.clone() for each in payload)
         shard = self.shards.get(place)
         if shard is None:
             raise LookupError(f"the weights of stage {heading.stage} are not here (any more)")
@@ -241,7 +254,11 @@ class ShardStore:
             if shard.is_outdated(peer, heading.life):
                 return None
             answer = STREAMS[stream](shard, peer, heading, *payload[1:])
-        return answer if heading.answered else ()
+            answer = answer if heading.answered else ()
+            if in_place is not None:
+                return in_place(answer)
+            shard.lent = shard.lent or any(each is shard.x for each in answer)
+        return answer
 
     def ledger(self) -> list[tuple[int, ...]]:
         """Return the applied writes as (stage, offset of the slice, pipeline, generation, count) rows."""

@@ -110,18 +110,18 @@ class _Sum(ParameterServerClient):
         self.x = torch.zeros(pipelines, dtype=torch.float64)
 
     def start(self, x: Tensor) -> CommGenerator[Tensor]:
-        return self.x
+        return self.x.clone()
         yield
 
     def read(self, like: Tensor) -> CommGenerator[Tensor]:
-        return self.x
+        return self.x.clone()
         yield
 
     def add(
         self, delta: Tensor, *, factor: float, unit: float = 1.0, reply: bool = True, update: int = 0
     ) -> CommGenerator[Tensor]:
         self.x = self.x + factor * delta
-        return self.x
+        return self.x.clone()
         yield
 
 

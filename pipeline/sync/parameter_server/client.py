@@ -137,7 +137,8 @@ def _without_reply(request: Payload) -> Payload:
 class ParameterServerClient:
     """One replica's client for one stage's vector on the servers; methods that communicate are `CommGenerator`s.
 
-    Every push carries its update number, which seeds a random compressor.
+    Every push carries its update number, which seeds a random compressor. Pulled vectors are new, and the caller's to
+    change.
 
     Args:
         compressor: compresses pushes, with error feedback if it is biased.
@@ -167,6 +168,7 @@ class ParameterServerClient:
         self._parts: Sequence[Part] = ()
         self.slices: tuple[Slice, ...] = ()
         self._sliced_for: object = None
+        self._largest_bytes = 0  # of the slices
         self._number = 0
         self._pushed_from: float = inf  # the current gradient has been pushed from this element on
         self._codecs: dict[Slice, ErrorFeedbackCodec] = {}
@@ -189,6 +191,10 @@ class ParameterServerClient:
         """Return the servers' weights, and have the servers fence off the pipelines that were lost."""
         generations = (yield from locate()).generations
         known = torch.tensor([number for pair in generations.items() for number in pair], dtype=torch.int64)
+        if not self._keys:  # the replies are only weights
+            questions = yield from self._requests(like, lambda each: (known,))
+            self._server_state = {}
+            return (yield from ask_for_vector(questions, "read", like, slice_bytes=self._largest_bytes))
         weights, *theirs = yield from self._request_all("read", like, lambda each: (known,))
         self._server_state = dict(zip(self._keys, theirs, strict=False))
         return weights
@@ -271,7 +277,7 @@ class ParameterServerClient:
         """Return the mean of the members' offers, summed in member order, so bit-identical on all."""
         members = torch.tensor([group.round, *group.members], dtype=torch.int64)
         questions = yield from self._requests(like, lambda each: (members,))
-        return (yield from ask_for_vector(questions, "mean", like))
+        return (yield from ask_for_vector(questions, "mean", like, slice_bytes=self._largest_bytes))
 
     def unused_by_all(self, group: Group, like: Tensor, unused: Sequence[Part]) -> CommGenerator[list[Part]]:
         """Return those of this replica's `unused` parameters that no member of the group used; call it after `mean`."""
@@ -310,8 +316,8 @@ class ParameterServerClient:
         questions = yield from self._requests(x, request, slices)
         if reply:
             count = sum(each.stop - each.start for each in slices)
-            return (yield from ask_for_vector(questions, stream, x[:count]))[:count]
-        yield from ask(questions, stream)
+            return (yield from ask_for_vector(questions, stream, x[:count], slice_bytes=self._largest_bytes))[:count]
+        yield from ask(questions, stream, slice_bytes=self._largest_bytes)
         return x
 
     def _compress(self, x: Tensor, slices: Sequence[Slice], unit: float, seed: int) -> list[Payload]:
@@ -349,6 +355,7 @@ class ParameterServerClient:
         if self._whole:
             slices = balance_slices(align_to_parameters(slices, self._parts, x.numel()), context.shares)
         self.slices, self._sliced_for = slices, (x.nbytes, context.shares)
+        self._largest_bytes = max((each.stop - each.start for each in slices), default=0) * x.itemsize
         return self.slices
 
     def _request_all(

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil, inf
 
-from torch import Tensor, cat
+from torch import Tensor, cat, sub
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate, read_clock, wave_done
@@ -75,6 +75,9 @@ class HetPipe(ParameterServerSynchroniser):
         batch_size: the compressor sees updates in units of lr / batch_size, that is, as sums of gradients.
         checks: verify before every pull that the servers have the waves that the clock claims, and check the staleness
             of every forward against the bound.
+
+    Attributes:
+        lends_result: set by a caller that only copies from the result of `mix`, which is then not copied for it.
     """
 
     partners: Partners = "none"
@@ -96,6 +99,7 @@ class HetPipe(ParameterServerSynchroniser):
         self._length, self._staleness = length, staleness
         self._mean, self._push_every, self._batch_size = mean, push_every, batch_size
         self.timing, self._checks = timing, checks
+        self.lends_result = False
         self._stage = 0
         self.waves = self._waves_of(1)
         self._max_staleness = 0.0  # the largest staleness of any forward, in micro-batches
@@ -165,10 +169,14 @@ class HetPipe(ParameterServerSynchroniser):
 
     def _pulled(self, x: Tensor, weights: Tensor, *, clock: int) -> Tensor:
         """Return x with the servers' weights (all waves before `clock`) plus the updates not yet pushed."""
-        own = x[: self._count]
-        pending = None if self._pushed is None else own - self._pushed
-        self._pushed, self._incoming_clock = weights, clock
-        return cat([weights if pending is None else weights + pending, x[self._count :]])
+        before, self._pushed, self._incoming_clock = self._pushed, weights, clock
+        if before is None:
+            return cat([weights, x[self._count :]])
+        return self._with_rest(sub(x[: self._count], before, out=before).add_(weights), x)
+
+    def _with_rest(self, weights: Tensor, x: Tensor) -> Tensor:
+        """Return `weights` followed by the rest of x, without a copy if there is no rest."""
+        return weights if x.numel() == self._count else cat([weights, x[self._count :]])
 
     def adopted(self) -> None:
         self._contained_clock = self._incoming_clock
@@ -212,21 +220,35 @@ class HetPipe(ParameterServerSynchroniser):
         weights = yield from self._push(x, updates, learning_rate, reply=ends and self._staleness > 0)
         if not ends:
             return x
-        self._clock = max(
-            known, (yield from self._end_wave(x, self._base_clock + updates // self.waves.length, segment_start))
-        )
-        return x if weights is None else self._pulled(x, weights, clock=known)
+        try:
+            clock = yield from self._end_wave(x, self._base_clock + updates // self.waves.length, segment_start)
+        except Exception:
+            self._pushed = x[: self._count].clone()  # the servers' weights are not adopted
+            raise
+        self._clock = max(known, clock)
+        if weights is None:
+            return x
+        self._incoming_clock = known
+        return self._with_rest(weights, x) if self.lends_result else cat([weights, x[self._count :]])
 
     def _push(self, x: Tensor, updates: int, rate: float, *, reply: bool) -> CommGenerator[Tensor | None]:
-        """Push this segment's unpushed updates; with `reply`, return the servers' weights."""
+        """Push this segment's unpushed updates; with `reply`, return the servers' weights.
+
+        The update is computed in the memory of `_pushed`, since new memory costs more than the arithmetic.
+        """
         own = x[: self._count]
         assert self._pushed is not None
-        update, self._pushed = own - self._pushed, own.clone()
+        update, self._pushed = sub(own, self._pushed, out=self._pushed), None
         self._pushed_after, self._learning_rate = updates, rate
         factor = 1 / len((yield from locate()).live) if self._mean else 1.0
         unit = (rate or 1.0) / self._batch_size
         step = (self._segment_start or 0) + updates
-        weights = yield from self._served.add(update, factor=factor, unit=unit, reply=reply, update=step)
+        try:
+            weights = yield from self._served.add(update, factor=factor, unit=unit, reply=reply, update=step)
+        except Exception:
+            self._pushed = own.clone()  # an abandoned send may still read the update
+            raise
+        self._pushed = weights if reply else update.copy_(own)
         self._changes += 1
         return weights if reply else None
 
