@@ -51,8 +51,12 @@ def why_not() -> str | None:
 
 
 @contextmanager
-def network() -> Iterator[Callable[[str], Host]]:
-    """Create a switch; yield a function that adds a host with a link of the given `tc` rate in both directions."""
+def network(*, burst: str = BURST) -> Iterator[Callable[[str], Host]]:
+    """Create a switch; yield a function that adds a host with a link of the given `tc` rate in both directions.
+
+    Args:
+        burst: what an idle link passes at once, at no cost in time.
+    """
     with ExitStack() as processes:
         _, switch = _namespace(processes, "switch")
         switch.shell("ip link add switch type bridge")
@@ -68,7 +72,7 @@ def network() -> Iterator[Callable[[str], Host]]:
             host.shell("ip link set cable up")
             host.shell(f"ip route change 10.0.0.0/24 dev cable src {address} congctl {CONGESTION}")
             for end, name in ((switch, port), (host, "cable")):
-                end.shell(f"tc qdisc add dev {name} root tbf rate {rate} burst {BURST} latency {LATENCY}")
+                end.shell(f"tc qdisc add dev {name} root tbf rate {rate} burst {burst} latency {LATENCY}")
             hosts.append(Host(address, host.enter))
             return hosts[-1]
 

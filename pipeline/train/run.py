@@ -45,6 +45,7 @@ from pipeline.timelines.recording import Recording, write_recording
 from pipeline.train.checkpointing.googlenet_pooling import with_trained_pooling
 from pipeline.train.checkpointing.manager import broadcast_resume_state
 from pipeline.train.checkpointing.preflight import check_weights
+from pipeline.train.compressed_links import with_activation_compression
 from pipeline.train.data_check import check_same_data
 from pipeline.train.device_setup import set_up_device
 from pipeline.train.evaluate import evaluate
@@ -202,12 +203,12 @@ def prepare_rank(
     machine.come_back()
     plan, task = _plan_and_check(settings, task, collectives)
     hooks.before_build(collectives)
-    transport = transport or choose_transport(
-        settings.backend, world, edges(plan.schedule, plan.shape), laps=plan.shape.stages_per_worker
-    )
+    links = edges(plan.schedule, plan.shape)
+    transport = transport or choose_transport(settings.backend, world, links, laps=plan.shape.stages_per_worker)
     transport = throttled(
         transport, slowdowns, world.row, stage=world.stage, device=world.device, waiter=device_waiter(world)
     )
+    transport = with_activation_compression(transport, settings.activation_compression, task.model, world, links)
     return PreparedRank(plan, task, transport, slowdowns, machine)
 
 

@@ -18,7 +18,7 @@ from pipeline.transport.protocol import Transport, WorkerId
 if TYPE_CHECKING:
     from pipeline.cluster.world import World
 
-__all__ = ["Transport", "WorkerId", "choose_transport", "device_waiter", "needs_launch_order"]
+__all__ = ["Edge", "Transport", "WorkerId", "choose_transport", "device_waiter", "needs_launch_order"]
 
 Edge = tuple[int, int, str]  # source, destination, channel
 

@@ -73,7 +73,7 @@ class Transport(Protocol):
         """Wait, up to the deadline, until all sends have left this process."""
 
     def unlimited(self) -> AbstractContextManager[object]:
-        """Return a context in which sends ignore the simulated bandwidth limits of `--hetero`."""
+        """Return the context of a validation: sends are not compressed, and ignore the limits of `--hetero`."""
 
     def close(self) -> None:
         """Cancel posted receives and release resources."""

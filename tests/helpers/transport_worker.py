@@ -129,6 +129,28 @@ def a_short_last_batch_and_back(world: World) -> None:
     transport.close()
 
 
+def compressed_messages_change_shape_and_format(world: World) -> None:
+    """Large, small and non-finite activations alternate, so packed and plain messages do too."""
+    from pipeline.sync.compression.activations import ActivationCodec
+    from pipeline.transport.compressed import CompressedTransport
+
+    codec, s = ActivationCodec("bf16", device=torch.device("cpu")), world.stage
+    transport = CompressedTransport(world.make(), codec, peers=range(STAGES))
+    for microbatch, size in enumerate([8, 8, 8, 1, 1, 4, 4, 40, 8, 8, 8]):
+        x, mask = tensor_of(microbatch, size, 16, 9, 9), tensor_of(microbatch, size, dtype=torch.bool)
+        x[0, 0, 0, 0] = -torch.inf if microbatch == 9 else 0.5
+        rounded = x if size == 1 or microbatch == 9 else x.bfloat16().float()
+        if s > 0:
+            check_same((rounded, mask), transport.recv(s - 1, "A", microbatch))
+        if s < STAGES - 1:
+            transport.send(s + 1, "A", microbatch, (x, mask))
+            check_same((rounded, torch.empty(0)), transport.recv(s + 1, "G", microbatch))
+        if s > 0:
+            transport.send(s - 1, "G", microbatch, (x, torch.empty(0)))
+    transport.flush()
+    transport.close()
+
+
 def messages_of_several_stages_do_not_mix(world: World) -> None:
     """Workers that hold two stages each send and receive the messages of both in any order."""
     transport = world.make(laps=2)
@@ -351,6 +373,7 @@ SCENARIOS: dict[str, Callable[[World], object]] = {
     for scenario in (
         random_messages_arrive_as_they_were,
         a_short_last_batch_and_back,
+        compressed_messages_change_shape_and_format,
         messages_of_several_stages_do_not_mix,
         large_messages_pass_each_other,
         sends_do_not_wait_for_the_receiver,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from pipeline.core.activation_compression import BYTES_PER_VALUE
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import NAMES, flag
 from pipeline.core.options.value_parsers import parse_bandwidth, parse_batch_size
@@ -153,6 +154,11 @@ class PlacementConfig(Config):
         convert=parse_bandwidth,
         metavar="RATE",
         gt=0,
+    )
+    activation_compression: str | None = flag(
+        None,
+        "compress activations and their gradients between stages on different hosts, in training only (default: off)",
+        choices=tuple(BYTES_PER_VALUE),
     )
     backend: str = flag("auto", "communication backend", choices=("auto", "mpi", "gloo", "nccl"))
     no_shared_memory: bool = flag(False, "use sockets, not shared memory, between the replicas and servers of one host")

@@ -56,6 +56,14 @@ def travels_everywhere(tensor: Tensor) -> bool:
     return not (tensor.is_floating_point() or tensor.is_complex() or tensor.dtype is torch.uint8)
 
 
+def count_data_tensors(batches: BatchFormat, plan: Plan, outputs: Tensors) -> int:
+    """Return how many of a stage's outputs, from the first, are not computed: the tape, the batch and buffers."""
+    common = sum(map(travels_everywhere, batches.example))
+    first_results = len(batches.example) - common + len(plan.shared_buffers)  # see `Run._inputs`
+    _, numbers = tape.from_tensor(outputs[0])
+    return 1 + common + sum(1 for number in numbers if number < first_results)
+
+
 class Run(TorchFunctionMode):
     """One forward of the blocks `first` to `stop - 1`.
 

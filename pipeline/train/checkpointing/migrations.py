@@ -81,6 +81,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "device": None,
         "loss": None,
         "tf32": "cudnn",
+        "activation_compression": None,
         "cudnn_benchmark": "off",
         "momentum_order": None,  # "after": `sync` was stored as ef_sgd for ef_sign_sgd, too
         "no_shared_memory": True,

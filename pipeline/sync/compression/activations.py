@@ -1,0 +1,153 @@
+"""Compress the tensors that cross a stage boundary (`--activation-compression`).
+
+    (hidden, mask)   ->   (| levels | scales | mask |, a marker for hidden, a marker for mask)
+
+A message becomes one buffer, so that a slow link needs one round trip for it. A marker is an empty tensor of the
+original dtype and of shape (0, kind, *original shape). Transports pass shapes on the host, and only when they change,
+so the receiver never waits for a GPU to learn what it got. A message with nothing to compress keeps its tensors, and
+gets one marker of shape (0,).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from pipeline.core.activation_compression import BYTES_PER_VALUE, MIN_VALUES
+from pipeline.core.stateless_rng import draw
+from pipeline.sync.comm_ops import Payload
+from pipeline.sync.compression.cast import BFloat16
+from pipeline.sync.compression.int8 import BLOCK, Int8, UnbiasedInt8
+from pipeline.sync.compression.protocol import Compressor
+
+MAX_MAGNITUDE = 1e37  # beyond it, rounding may overflow
+MASK_MAGNITUDE = 8192.0  # additive masks are at least -10,000; in int8 they would erase the rest of their block
+ALIGNMENT = 8  # bytes; enough for every dtype
+_EXACT, _COMPRESSED, _CHANNELS_LAST = 1, 2, 2  # a marker's kind is one of the first two, plus maybe the third
+
+
+class _Direction(NamedTuple):
+    """A compressor, and the magnitude from which a tensor is sent exactly."""
+
+    compressor: Compressor
+    limit: float
+
+
+class ActivationCodec:
+    """Encodes activations with rounding to nearest, and int8 gradients with stochastic rounding.
+
+    These are sent exactly: tensors that are small or not floating-point, that have a huge or non-finite value, or that
+    hold only whole numbers, as masks and positions do.
+
+    Args:
+        compression: "bf16" or "int8".
+        device: where the transport expects tensors.
+        synchronize: waits until the tensors to encode have been computed.
+    """
+
+    def __init__(
+        self, compression: str, *, device: torch.device, synchronize: Callable[[], object] = lambda: None
+    ) -> None:
+        self._device, self._synchronize, self._is_int8 = device, synchronize, compression == "int8"
+        self._bytes_per_value = BYTES_PER_VALUE[compression]
+        self._forward = self._backward = _Direction(BFloat16(), MAX_MAGNITUDE)
+        if self._is_int8:
+            self._forward, self._backward = (
+                _Direction(Int8(), MASK_MAGNITUDE),
+                _Direction(UnbiasedInt8(), MAX_MAGNITUDE),
+            )
+
+    def encode(self, tensors: Payload, *, gradients: bool, exact: int = 0) -> Payload:
+        """Return the message for `tensors`, of which the first `exact` are not compressed."""
+        direction = self._backward if gradients else self._forward
+        chosen = [index for index, tensor in enumerate(tensors) if index >= exact and self._would_shrink(tensor)]
+        if chosen:
+            self._synchronize()
+        payloads = {index: _compressed(_flat(tensors[index]), direction) for index in chosen}
+        if not any(payloads.values()):
+            return (*tensors, torch.empty(0, device=self._device))
+        parts, markers = list[Tensor](), list[Tensor]()
+        for index, tensor in enumerate(tensors):
+            payload = payloads.get(index)
+            parts += payload or (_flat(tensor),)
+            kind = (_COMPRESSED if payload else _EXACT) + _CHANNELS_LAST * _is_channels_last(tensor)
+            markers.append(torch.empty((0, kind, *tensor.shape), dtype=tensor.dtype, device=self._device))
+        return (self._joined(parts), *markers)
+
+    def decode(self, message: Payload) -> Payload:
+        """Return the tensors of a message, in their dtypes and memory formats, each in memory of its own."""
+        if message[-1].dim() == 1:
+            return message[:-1]
+        (buffer, *markers), tensors, at = message, [], 0
+
+        def take(count: int, dtype: torch.dtype) -> Tensor:
+            nonlocal at
+            start, at = at, at + _aligned(count * dtype.itemsize)
+            return buffer[start : start + count * dtype.itemsize].view(dtype)
+
+        for marker in markers:
+            kind, shape = marker.shape[1], marker.shape[2:]
+            count, channels_last = shape.numel(), kind > _COMPRESSED
+            if kind - _CHANNELS_LAST * channels_last == _EXACT:
+                flat = take(count, marker.dtype).clone()
+            else:
+                payload = tuple(take(*part) for part in self._payload_layout(count))
+                flat = self._forward.compressor.decode(payload, buffer.new_empty(count, dtype=marker.dtype))
+            tensors.append(_shaped(flat, shape, channels_last=channels_last))
+        return tuple(tensors)
+
+    def _would_shrink(self, tensor: Tensor) -> bool:
+        return tensor.is_floating_point() and tensor.numel() >= MIN_VALUES and tensor.itemsize > self._bytes_per_value
+
+    def _payload_layout(self, count: int) -> list[tuple[int, torch.dtype]]:
+        """Return the length and dtype of each tensor that the compressors make of `count` values."""
+        if self._is_int8:
+            return [(count, torch.int8), (-(-count // BLOCK), torch.float32)]
+        return [(count, torch.bfloat16)]
+
+    def _joined(self, parts: list[Tensor]) -> Tensor:
+        buffer = torch.zeros(sum(_aligned(part.nbytes) for part in parts), dtype=torch.uint8, device=self._device)
+        at = 0
+        for part in parts:
+            buffer[at : at + part.nbytes].view(part.dtype).copy_(part)
+            at += _aligned(part.nbytes)
+        return buffer
+
+
+def _compressed(x: Tensor, direction: _Direction) -> Payload:
+    """Return the payload of x, (n,), or () if x has to be sent exactly.
+
+    The rounding noise is seeded by x's own range, so a run repeats, also after a resume, and no state is kept.
+    """
+    low, high = map(float, torch.stack(torch.aminmax(x)).tolist())
+    if not -direction.limit < low <= high < direction.limit:  # also true of NaN
+        return ()
+    if low.is_integer() and high.is_integer() and not bool(x.frac().any()):
+        return ()
+    compressor = direction.compressor
+    return compressor.encode(x, compressor.init(x, draw(hash(low), hash(high))))[0]
+
+
+def _is_channels_last(tensor: Tensor) -> bool:
+    return tensor.dim() == 4 and not tensor.is_contiguous() and tensor.is_contiguous(memory_format=torch.channels_last)
+
+
+def _flat(tensor: Tensor) -> Tensor:
+    """Return a tensor's values as a contiguous vector; those of a channels-last tensor in the order of its memory."""
+    tensor = tensor.detach()
+    return (tensor.permute(0, 2, 3, 1) if _is_channels_last(tensor) else tensor).contiguous().view(-1)
+
+
+def _shaped(flat: Tensor, shape: torch.Size, *, channels_last: bool) -> Tensor:
+    """Invert `_flat`."""
+    if not channels_last:
+        return flat.view(shape).detach()
+    batch, channels, height, width = shape
+    return flat.view(batch, height, width, channels).permute(0, 3, 1, 2).detach()
+
+
+def _aligned(nbytes: int) -> int:
+    return -(-nbytes // ALIGNMENT) * ALIGNMENT

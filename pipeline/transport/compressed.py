@@ -1,0 +1,84 @@
+"""Compression of activations and their gradients on top of any transport."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from typing import Protocol
+
+from pipeline.transport.protocol import NEIGHBOUR_CHANNELS, Tensors, Transport
+
+
+class Codec(Protocol):
+    """Turns the tensors of a message into smaller ones, and back."""
+
+    def encode(self, tensors: Tensors, *, gradients: bool, exact: int = 0) -> Tensors:
+        """Return the message for `tensors`, of which the first `exact` are not compressed."""
+
+    def decode(self, message: Tensors) -> Tensors: ...
+
+
+class CompressedTransport:
+    """Wraps `inner`. Tied parameters, their gradients, norms and batch indices pass unchanged.
+
+    Args:
+        peers: the workers with which messages are compressed; they must wrap their transports too.
+        exact_inputs: a stage's outputs -> how many of them, from the first, are data and must arrive exactly.
+    """
+
+    def __init__(
+        self,
+        inner: Transport,
+        codec: Codec,
+        *,
+        peers: Collection[int],
+        exact_inputs: Callable[[Tensors], int] = lambda tensors: 0,
+    ) -> None:
+        self._inner, self._codec, self._peers, self._exact_inputs = inner, codec, peers, exact_inputs
+        self._lossless = False
+
+    @property
+    def bytes_sent(self) -> int:
+        return self._inner.bytes_sent
+
+    @bytes_sent.setter
+    def bytes_sent(self, value: int) -> None:
+        self._inner.bytes_sent = value
+
+    def post(self, source: int, channel: str, microbatch: int) -> None:
+        self._inner.post(source, channel, microbatch)
+
+    def send(self, to: int, channel: str, microbatch: int, tensors: Tensors) -> None:
+        if self._is_encoded(to, channel):
+            gradients = channel[0] == "G"
+            exact = len(tensors) if self._lossless else 0 if gradients else self._exact_inputs(tensors)
+            tensors = self._codec.encode(tensors, gradients=gradients, exact=exact)
+        self._inner.send(to, channel, microbatch, tensors)
+
+    def recv(self, source: int, channel: str, microbatch: int) -> Tensors:
+        message = self._inner.recv(source, channel, microbatch)
+        return self._codec.decode(message) if self._is_encoded(source, channel) else message
+
+    def _is_encoded(self, peer: int, channel: str) -> bool:
+        return peer in self._peers and channel[0] in NEIGHBOUR_CHANNELS
+
+    def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
+        self._inner.exchange(peer, sends=sends, receives=receives)
+
+    def settle(self) -> None:
+        self._inner.settle()
+
+    @contextmanager
+    def unlimited(self) -> Iterator[None]:
+        self._lossless = True
+        try:
+            with self._inner.unlimited():
+                yield
+        finally:
+            self._lossless = False
+
+    def flush(self) -> None:
+        self._inner.flush()
+
+    def close(self) -> None:
+        self._inner.close()
