@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import math
 
@@ -153,12 +154,29 @@ def test_replicas_with_equal_samples_equal_the_plain_loop(tmp_path, monkeypatch,
     assert_equals_plain_loop(weights_of(trainers[2:]))
 
 
-def test_pipedream_steps_the_newest_version_with_one_shared_state(monkeypatch):
+def train_one_update_late(reference, job):
+    """2BW's recurrence: every batch's gradient is taken at the weights before the previous update."""
+    previous = copy.deepcopy(reference.modules)
+    for first in range(0, job.count, job.group):
+        for microbatch in range(first, first + job.group):
+            reference.loss(previous, microbatch).backward()
+        stale, previous = nn.ModuleList(previous), copy.deepcopy(reference.modules)
+        for parameter, used in zip(nn.ModuleList(reference.modules).parameters(), stale.parameters(), strict=True):
+            parameter.grad = used.grad
+        reference.optimizer.step()
+        reference.optimizer.zero_grad()
+    return reference.state()
+
+
+@pytest.mark.parametrize(("schedule", "microbatches", "versions"), [("pipedream", 1, 3), ("2bw", 3, 2)])
+def test_all_weight_versions_share_one_state(monkeypatch, schedule, microbatches, versions):
     model, hidden = harness.small_mlp(), {f"layer{index}.linear.weight" for index in range(7)}
     settings = Settings(optimizer="muon", learning_rate=RATE, weight_decay=DECAY, momentum=0.95, adam_eps=1e-8)
     monkeypatch.setitem(harness.OPTIMIZERS, "muon", make_optimizer_factory(settings, model))
     monkeypatch.setitem(harness.RATE, "muon", RATE)
-    job = harness.Job(model=model, counts=(3, 2, 3), schedule="pipedream", batches=7, optimizer="muon")
+    job = harness.Job(
+        model=model, counts=(3, 2, 3), schedule=schedule, microbatches=microbatches, batches=7, optimizer="muon"
+    )
     executors, state = harness.run_threads(job, local_transports(3))
     reference = harness.Unsplit(job)
     named = {
@@ -167,8 +185,9 @@ def test_pipedream_steps_the_newest_version_with_one_shared_state(monkeypatch):
         for name, parameter in module.named_parameters()
     }
     reference.optimizer = TorchPair(named, hidden)
-    harness.assert_equal(state, reference.train_with_delays(), tolerance=1e-6)
-    assert executors[0].stage.weights.versions == 3
+    expected = reference.train_with_delays() if schedule == "pipedream" else train_one_update_late(reference, job)
+    harness.assert_equal(state, expected, tolerance=1e-6)
+    assert executors[0].stage.weights.versions == versions
 
 
 def test_the_momenta_have_one_layout_whichever_parameters_were_used():
