@@ -269,7 +269,7 @@ class ElasticReplicas:
             self._answer_last_probes()
         if self._dispatcher.abandoned:
             raise self._group.client.failure or CoordinatorLost("the coordinator is gone")
-        self._group.p2p.memory.clear()  # the buffers of updates and of this average differ in size
+        self._group.release_buffers()  # the buffers of updates and of this average differ in size
         local = self._state.read()
         mean, members = self._average(local)
         self._group.p2p.memory.clear()

@@ -108,6 +108,9 @@ class WeightMixer(Protocol):
     def pace(self, microbatch: int) -> None:
         """Before a forward: block until the weights are fresh enough for it."""
 
+    def before_last_backward(self) -> None:
+        """On a pipeline's only worker: note that one backward pass is all that remains before `request`."""
+
     def request(self, rate: float) -> None:
         """Before an update at this learning rate: request a group, without blocking."""
 
@@ -128,6 +131,9 @@ class NoMixer:
         self.step = 0
 
     def pace(self, microbatch: int) -> None:
+        return None
+
+    def before_last_backward(self) -> None:
         return None
 
     def request(self, rate: float) -> None:
@@ -312,11 +318,14 @@ class Executor:
     def _post_receives(self, program: Program) -> Program:
         """Yield the same actions, reading ahead to post the receives early."""
         ahead: deque[Action] = deque()
+        join = Op.JOIN if self.workers == self._look_ahead == 1 else None  # other workers could delay its update
         for action in program:
             op, microbatch, stage = action
             if op in _POSTED:
                 source, channel, _ = self._buffers[stage].routes[op]
                 self.transport.post(source, channel, microbatch)
+            elif op is join and ahead and ahead[0].op.traits.ends_graph:
+                self.mixer.before_last_backward()
             ahead.append(action)
             if len(ahead) > self._look_ahead:
                 yield ahead.popleft()

@@ -20,6 +20,7 @@ from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.replicas.flat_params import StageVector
+from pipeline.replicas.group_mean_mixer import GroupMeanMixer, is_plain_group_mean
 from pipeline.replicas.mixers import Mixer, NullMixer, ReceivingMixer
 from pipeline.replicas.momentum import (
     DecayFirstReducer,
@@ -31,6 +32,7 @@ from pipeline.replicas.momentum import (
 from pipeline.replicas.protocol import Replicas
 from pipeline.replicas.reducer import SynchroniserReducer, averages_gradients
 from pipeline.replicas.static import StaticReplicas
+from pipeline.replicas.sync_driver import CommContext
 from pipeline.stage.executor import NoReducer, Reducer, WeightMixer
 from pipeline.stage.stage import Stage
 from pipeline.sync import FullSynchroniser, make_synchroniser
@@ -195,7 +197,8 @@ def _make_reducer(
 ) -> Reducer:
     if "gradients" not in sync.acts_on:
         return NoReducer()
-    comm_context, longest_s = collectives.elastic_group.comm_context, BACKGROUND_TIMEOUTS * collectives.world.timeout_s
+    comm_context = _comm_context(collectives, sync, "gradients")
+    longest_s = BACKGROUND_TIMEOUTS * collectives.world.timeout_s
     make = partial(
         SynchroniserReducer,
         stage.weights,
@@ -215,6 +218,12 @@ def _make_reducer(
     early = _early_gradients(stage, vector, background)
     background_runner = background if _updates_incrementally(stage, sync) else None
     return make(early, background_runner)
+
+
+def _comm_context(collectives: ElasticCollectives, sync: FullSynchroniser, name: str) -> CommContext:
+    """Return the context for the rounds of the reducer or the mixer, which may run at the same time."""
+    carrier = None if sync.uses_servers else collectives.shared_memory_carrier(name)
+    return replace(collectives.elastic_group.comm_context, carrier=carrier)
 
 
 def _early_gradients(stage: Stage, vector: StageVector, background: BackgroundRunner) -> EarlyGradientsFactory:
@@ -238,20 +247,22 @@ def _make_mixer(
     guard: AbstractContextManager[Any],
     transport: Transport,
 ) -> Mixer:
-    comm_context, on_device = (
-        collectives.elastic_group.comm_context,
-        mixes_on_device(plan.settings.replica_transport, sync),
-    )
+    on_device = mixes_on_device(plan.settings.replica_transport, sync)
     if on_device:
-        comm_context = replace(comm_context, carrier=collectives.nccl_carrier())
-    elif plan.settings.replica_transport == "nccl":
+        comm_context = replace(collectives.elastic_group.comm_context, carrier=collectives.nccl_carrier())
+    else:
+        comm_context = _comm_context(collectives, sync, "weights")
+    if plan.settings.replica_transport == "nccl" and not on_device:
         how = "parameter servers" if sync.uses_servers else "a background thread"
         collectives.report_tcp_fallback(f"{plan.settings.synchroniser}, as it is set, mixes through {how}")
     longest_s, receives = BACKGROUND_TIMEOUTS * collectives.world.timeout_s, _updates_incrementally(stage, sync)
     pushes = pushes_early(sync, norm=plan.shape.norm)
     waits = sync.timing == "blocking" and not receives and not pushes
     background = InlineRunner() if waits else ThreadRunner("mixing in the background", longest_s=longest_s)
-    return (ReceivingMixer if receives else Mixer)(
+    make: Callable[..., Mixer] = ReceivingMixer if receives else Mixer
+    if is_plain_group_mean(sync) and stage.weights.device.type == "cpu" and not on_device:
+        make = partial(GroupMeanMixer, asks_early=plan.settings.wait != "reference")
+    return make(
         vector,
         sync,
         comm_context,
