@@ -134,6 +134,7 @@ def build_problem(
         recompute=settings.recompute,
         accumulate=settings.accumulate,
         message_s=message_s,
+        activation_compression=settings.activation_compression,
         ordered=may_use_nccl(settings) and any(device.kind == "gpu" for device, _ in devices),
     )
 

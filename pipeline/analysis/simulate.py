@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from pipeline.analysis.scaling import scaling_curves
 from pipeline.analysis.stage_costs import StageCosts, emulated_costs, profiled_costs
@@ -184,9 +185,6 @@ def build_job(
     elastic = settings.elastic and (pipelines > 1 or settings.synchroniser in SERVED)
     hetero, sync = _hetero(settings, placement, elastic=elastic), make_synchroniser(settings)
     server_hosts = tuple(servers) or (hosts[0][0],)
-    rules = vars(make_job_rules(settings, hosts, servers=len(server_hosts))) | {"heartbeat_timeout_s": NO_TIMEOUT_S}
-    if settings.host_steps is None:
-        rules["hosts"] = None  # only hierarchical averaging needs them, and every worker would send them
     return TimedJob(
         sync=lambda: make_synchroniser(settings),
         fixed=not elastic,
@@ -204,7 +202,7 @@ def build_job(
         epochs=1,
         accumulate=settings.accumulate,
         hetero=hetero,
-        rules=rules,
+        rules=_job_rules(settings, hosts, servers=len(server_hosts)),
         norm=settings.clip_grad_norm is not None or settings.amp == "fp16",
         lagged_norm=settings.lags_norm(workers),
         seed=settings.seed,
@@ -213,6 +211,7 @@ def build_job(
         cores=costs.cores,
         hosts=hosts,
         activation_bytes=costs.output_bytes,
+        remote_activation_bytes=costs.sent_bytes(settings.activation_compression),
         weight_bytes=_sum_by_worker(costs.parameter_bytes, workers),
         link_bytes=costs.link_bytes(workers),
         vectors=1 + sync.updates_elsewhere + (num_moments(settings) if settings.sync_momentum == "average" else 0),
@@ -224,6 +223,13 @@ def build_job(
         and sync.at_stops == "average"
         and not hetero.leaving,
     )
+
+
+def _job_rules(settings: Settings, hosts: tuple[tuple[str, ...], ...], *, servers: int) -> dict[str, Any]:
+    rules = vars(make_job_rules(settings, hosts, servers=servers)) | {"heartbeat_timeout_s": NO_TIMEOUT_S}
+    if settings.host_steps is None:
+        rules["hosts"] = None  # only hierarchical averaging needs them, and every worker would send them
+    return rules
 
 
 def _hetero(settings: Settings, placement: Placement, *, elastic: bool) -> Slowdowns:

@@ -63,6 +63,10 @@ class StageCosts:
         """The size of each stage's output."""
         return tuple(self.blocks[end - 1].output_bytes for _, end in stage_ranges(self.counts))
 
+    def sent_bytes(self, compression: str | None) -> tuple[int, ...]:
+        """Return the size of each stage's output under this --activation-compression."""
+        return tuple(self.blocks[end - 1].sent_bytes(compression) for _, end in stage_ranges(self.counts))
+
     @property
     def parameter_bytes(self) -> tuple[int, ...]:
         """The bytes that each stage trains and synchronises; a tied parameter counts only for its owner."""
@@ -83,7 +87,7 @@ def emulated_costs(settings: Settings, placement: Placement) -> StageCosts:
     stages = placement.num_stages * settings.num_stages_per_worker
     output, weights = EMULATED_BYTES * settings.batch_size // settings.num_microbatches, round(emulation.param_mb * 1e6)
     forward_s, backward_s = emulation.forward_ms / 1e3, emulation.backward_ms / 1e3
-    block = BlockCost("emulated", forward_s, backward_s, output, weights, activation_bytes=output)
+    block = BlockCost("emulated", forward_s, backward_s, output, weights, activation_bytes=output, output_float32=0.0)
     return StageCosts(
         blocks=(block,) * stages,
         counts=(1,) * stages,

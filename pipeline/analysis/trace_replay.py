@@ -87,6 +87,7 @@ def replay_throughput(
     placement = Placement("recorded", tuple(rows))
     updates = updates or max(MIN_UPDATES, min(MAX_UPDATES, BATCHES // len(history)))
     settings = replace(settings, hetero=None, profile=None, partition=None, resume=None, epochs=1, max_steps=updates)
+    settings = replace(settings, activation_compression=None)  # the recorded times are those of compressed messages
     stages, pace = workers * settings.num_stages_per_worker, partial(link_speed, settings, None)
     activation_bytes, weight_bytes = (
         _activation_sizes(history, hosts, settings, stages),

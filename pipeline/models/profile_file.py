@@ -25,6 +25,7 @@ from math import isfinite, prod
 from pathlib import Path
 from typing import Any
 
+from pipeline.core.activation_compression import compressed_share
 from pipeline.core.io.json_fields import LARGEST_COUNT, JsonFields
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.io.text_files import UnreadableFile, read_text
@@ -48,6 +49,8 @@ class BlockCost:
         largest_bytes: the size of the largest parameter.
         update_s: the optimiser step for the block's parameters, once per update.
         frozen_bytes: the part of `parameter_bytes` that is not trained, and so not averaged. None if there is none.
+        output_float32, output_float16: the shares of `output_bytes` in large tensors of float32 and of 16-bit floats,
+            which --activation-compression shrinks. Without them, all of the output counts as float32.
     """
 
     name: str
@@ -60,6 +63,16 @@ class BlockCost:
     largest_bytes: int = 0
     update_s: float = 0.0
     frozen_bytes: int | None = None
+    output_float32: float | None = None
+    output_float16: float | None = None
+
+    def sent_bytes(self, compression: str | None) -> int:
+        """Return the size of the block's output under this --activation-compression."""
+        if compression is None:
+            return self.output_bytes
+        half = self.output_float16 or 0.0
+        wide = 1 - half if self.output_float32 is None else min(self.output_float32, 1 - half)
+        return round(self.output_bytes * compressed_share(compression, wide=wide, half=half))
 
 
 @dataclass(frozen=True)
@@ -393,4 +406,6 @@ def _read_cost(raw: Any, where: str) -> BlockCost:
         cost.optional_count("largest_bytes") or 0,
         cost.number("update_s", most=MAX_SECONDS) if "update_s" in cost else 0.0,
         frozen_bytes=cost.optional_count("frozen_bytes"),
+        output_float32=cost.number("output_float32", most=1) if "output_float32" in cost else None,
+        output_float16=cost.number("output_float16", most=1) if "output_float16" in cost else None,
     )

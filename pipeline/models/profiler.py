@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.autograd.graph import get_gradient_edge
 
+from pipeline.core.activation_compression import MIN_VALUES
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs, pack, to_outputs, unpack, writable
 from pipeline.models.layered import LayeredModel, Tensors, scratch_blocks
@@ -227,9 +228,12 @@ def guessed_sizes(model: LayeredModel, *, batch: int) -> list[BlockCost]:
 def _sizes(name: str, module: nn.Module, outputs: Tensors, kept: int, more: int | None) -> BlockCost:
     each = [_bytes([parameter]) for parameter in module.parameters()]
     frozen = _bytes(parameter for parameter in module.parameters() if not parameter.requires_grad)
+    large, total = [x for x in outputs if x.is_floating_point() and x.numel() >= MIN_VALUES], _bytes(outputs)
+    wide, half = _bytes(x for x in large if x.itemsize > 2), _bytes(x for x in large if x.itemsize == 2)
     return BlockCost(
-        name, 0.0, 0.0, _bytes(outputs), sum(each), kept, more, max(each, default=0), frozen_bytes=frozen or None
-    )
+        name, 0.0, 0.0, total, sum(each), kept, more, max(each, default=0), frozen_bytes=frozen or None,
+        output_float32=None if wide + half == total else wide / total, output_float16=half / total if half else None,
+    )  # fmt: skip
 
 
 def _update_s(

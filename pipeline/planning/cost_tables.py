@@ -48,6 +48,8 @@ class CostTables:
         self.weights = _spans([block.parameter_bytes for block in blocks])
         self.kept = _spans([b.output_bytes if b.activation_bytes is None else b.activation_bytes for b in blocks])
         self.entering = np.array([problem.input_bytes / parts, *(b.output_bytes for b in blocks[:-1]), 0.0])
+        crossing = (block.sent_bytes(problem.activation_compression) for block in blocks[:-1])
+        self._between_hosts = np.array([self.entering[0], *crossing, 0.0])
         self._workspace = _largest([block.workspace_bytes or 0 for block in blocks])
         lent = [each for each in problem.tied if not each.frozen]
         self._lent = _spans([sum(each.nbytes for each in lent if each.owner == block.name) for block in blocks])
@@ -153,11 +155,11 @@ class CostTables:
         """
         links = [list(zip(row, following, strict=True)) for row, following in pairwise(hosts)]
         sharing = Counter(link for row in links for link in row if link[0] != link[1])
-        least = self.entering / self.problem.stage_bytes_per_s
-        times = {
-            link: np.maximum(least, self._sent(*link, self.entering * max(1, sharing[link])))
-            for link in {link for row in links for link in row}
-        }
+        times = {}
+        for link in {link for row in links for link in row}:
+            sizes = self.entering if link[0] == link[1] else self._between_hosts
+            least = sizes / self.problem.stage_bytes_per_s
+            times[link] = np.maximum(least, self._sent(*link, sizes * max(1, sharing[link])))
         nothing = [np.zeros_like(self.entering)] * len(hosts[0])
         return np.array([nothing, *([times[link] for link in row] for row in links), nothing])
 

@@ -111,6 +111,7 @@ class Problem:
         recompute: whether micro-batches in flight keep only their inputs.
         accumulate: the batches per update.
         stage_bytes_per_s: a limit on every link between two stages, also inside a host.
+        activation_compression: of the messages between stages on different hosts.
     """
 
     kinds: tuple[DeviceKind, ...]
@@ -123,6 +124,7 @@ class Problem:
     accumulate: int = 1
     message_s: MessageTime = free_links
     stage_bytes_per_s: float = inf
+    activation_compression: str | None = None
     ordered: bool = False  # stages may send over NCCL, whose launch order receives messages ahead of their use
 
     @property

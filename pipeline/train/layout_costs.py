@@ -65,6 +65,7 @@ def layout_costs(settings: Settings, placement: Placement, profile: Profile, tie
         accumulate=settings.accumulate,
         message_s=message_s,
         stage_bytes_per_s=settings.bandwidth or inf,
+        activation_compression=settings.activation_compression,
     )
     rows = [tuple(range(worker * pipelines, (worker + 1) * pipelines)) for worker in range(workers)]
     stages = range(workers * settings.num_stages_per_worker)

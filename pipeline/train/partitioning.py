@@ -23,7 +23,10 @@ from pipeline.train.profiling.profile_cache import ProfileCache
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-BALANCED_BY = ("partition", "profile", "bandwidth", "pipeline", "microbatches", "accumulate", "recompute")  # settings
+BALANCED_BY = (  # settings
+    *("partition", "profile", "bandwidth", "activation_compression"),
+    *("pipeline", "microbatches", "accumulate", "recompute"),
+)
 
 
 def resolve_partition(

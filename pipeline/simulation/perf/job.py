@@ -25,6 +25,7 @@ class TimedJob(VirtualJob):
         seconds_by_worker: the same by (pipeline, worker), for a device that differs from the others of its host. A
             sequence gives the times of successive micro-batches, and repeats.
         activation_bytes: of each stage's output for one micro-batch.
+        remote_activation_bytes: the same between two hosts, where it may be compressed; empty if it is not.
         weight_bytes: of each worker's weights.
         link_bytes: of the tied parameters that one worker sends to another.
         batch_shares: each pipeline's batch size as a fraction of `batch_size`, which scales its forwards, backwards
@@ -44,6 +45,7 @@ class TimedJob(VirtualJob):
     hosts: tuple[tuple[str, ...], ...]
     activation_bytes: tuple[int, ...]
     weight_bytes: tuple[int, ...]
+    remote_activation_bytes: tuple[int, ...] = ()
     link_bytes: Mapping[TieLink, int] = field(default_factory=dict)
     seconds_by_worker: Mapping[tuple[int, int], Sequence[Mapping[Op, float | Sequence[float]]]] = field(
         default_factory=dict

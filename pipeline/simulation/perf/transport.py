@@ -90,4 +90,5 @@ class TimedPipe(Pipe):
             return self._job.link_bytes[(source, to) if kind == "W" else (to, source)]
         # a boundary has the number of the stage after it
         behind = lap * self._job.stages + (to if kind == "A" else source)
-        return self._job.activation_bytes[behind - 1]
+        remote = self._job.remote_activation_bytes if self._row[source].host != self._row[to].host else ()
+        return (remote or self._job.activation_bytes)[behind - 1]
