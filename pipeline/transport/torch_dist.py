@@ -63,9 +63,10 @@ _PendingSend = tuple[int, Any, Any]  # sequence number, Gloo work, buffer to kee
 class _Envelope:
     """A buffer for a header and the tensors of a small message; `views` are those tensors."""
 
-    __slots__ = ("memory", "text", "views")
+    __slots__ = ("layouts", "memory", "text", "views")
 
     def __init__(self, layouts: tuple[Layout, ...]) -> None:
+        self.layouts = layouts
         starts, at = [], _HEADER.size
         for layout in layouts:
             starts.append(at)
@@ -251,7 +252,7 @@ class TorchTransport(BaseTransport):
         while pending and (pending[0][0] <= outbox.taken or len(pending) > most):
             number, work, kept = pending.popleft()
             self._wait_sent(work, outbox, number)
-            if isinstance(kept, _Envelope) and len(kept.views) == len(outbox.layouts or ()):
+            if isinstance(kept, _Envelope) and kept.layouts is outbox.layouts:  # they may have changed since
                 outbox.envelopes.append(kept)
 
     def _wait_sent(self, work: Any, outbox: _DistOutbox, number: int) -> None:

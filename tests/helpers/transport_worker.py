@@ -129,6 +129,24 @@ def a_short_last_batch_and_back(world: World) -> None:
     transport.close()
 
 
+def small_messages_change_shape_while_earlier_ones_are_in_flight(world: World) -> None:
+    transport, s = world.make(), world.stage
+    for first, sizes in ((0, (4, 4, 3)), (3, (3, 3, 4))):
+        messages = {microbatch: (tensor_of(microbatch, size, 9),) for microbatch, size in enumerate(sizes, first)}
+        for microbatch, message in messages.items():
+            if s > 0:
+                check_same(message, transport.recv(s - 1, "A", microbatch))
+            if s < STAGES - 1:
+                transport.send(s + 1, "A", microbatch, message)
+        for microbatch, message in messages.items():
+            if s < STAGES - 1:
+                check_same(message, transport.recv(s + 1, "G", microbatch))
+            if s > 0:
+                transport.send(s - 1, "G", microbatch, message)
+    transport.flush()
+    transport.close()
+
+
 def compressed_messages_change_shape_and_format(world: World) -> None:
     """Large, small and non-finite activations alternate, so packed and plain messages do too."""
     from pipeline.sync.compression.activations import ActivationCodec
@@ -373,6 +391,7 @@ SCENARIOS: dict[str, Callable[[World], object]] = {
     for scenario in (
         random_messages_arrive_as_they_were,
         a_short_last_batch_and_back,
+        small_messages_change_shape_while_earlier_ones_are_in_flight,
         compressed_messages_change_shape_and_format,
         messages_of_several_stages_do_not_mix,
         large_messages_pass_each_other,
