@@ -123,6 +123,8 @@ def _schedules_and_precisions() -> list[GpuJob]:
         GpuJob("bert", "2x1", "--pipeline gpipe"),
         GpuJob("bert", "2x1", "--pipeline 1f1b"),
         GpuJob("bert", "2x1", "--pipeline interleaved --partition 1,1,1,1"),
+        GpuJob("bert", "2x1", "--pipeline zb-interleaved --partition 1,1,1,1", quick=False),
+        GpuJob("resnet", "2x2", "--pipeline zb-h1", reference="--pipeline 1f1b", quick=False),
         GpuJob("resnet", "1x2", "--pipeline dp"),
         GpuJob("resnet", "2x1", "--amp bf16", reference="", tolerance=0.05),
         GpuJob("resnet", "2x1", "--amp fp16", reference="", tolerance=0.05),

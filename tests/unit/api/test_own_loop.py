@@ -55,7 +55,10 @@ class Loop:
         assert_close(self.model.state_dict(), expected.state_dict(), **TOLERANCE)
 
 
-@pytest.mark.parametrize("options", [{}, {"pipeline": "gpipe", "clip_grad_norm": 0.5}, {"pipeline": "interleaved"}])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"pipeline": "gpipe", "clip_grad_norm": 0.5}, {"pipeline": "interleaved"}, {"pipeline": "zb-interleaved"}],
+)
 def test_two_epochs_with_groups_and_one_cycle_equal_a_plain_loop(options):
     loop = Loop(batch_size=10, **options).train().train()
     assert [len(batch["tokens"]) for batch in loop.batches] == 2 * ([10] * 7 + [4])

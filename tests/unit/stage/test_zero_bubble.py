@@ -10,6 +10,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from pipeline.models.layered import Block, LayeredModel
+from pipeline.replicas import comm_overlap
 from pipeline.stage.executor import NoReducer
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import local_transports
@@ -17,7 +18,8 @@ from tests.conftest import thorough
 from tests.helpers.model_families import FAMILIES
 from tests.helpers.pipeline_harness import OPTIMIZERS, Job, Unsplit, assert_equal, run_threads
 from tests.helpers.plain_loop import plain_loop, samples
-from tests.helpers.tiny_task import losses
+from tests.helpers.threaded_jobs import train_here
+from tests.helpers.tiny_task import even_cut, losses
 from tests.unit.models.test_cut import plain_loss
 from tests.unit.replicas.test_replica_gradients import assert_same
 from tests.unit.replicas.test_replica_gradients import trained as trained_replicas
@@ -94,7 +96,7 @@ def test_awkward_blocks_equal_unsplit_training(reentrant, each):
     assert_equal(state, under_1f1b(job), tolerance=1e-6)
 
 
-QUICK = ("gpt2", "t5", "albert", "llama+lora", "unet", "repeated_layers", "custom_function", "checkpointed")
+QUICK = ("gpt2", "t5", "albert", "unet", "repeated_layers", "custom_function", "checkpointed")
 
 
 @pytest.mark.parametrize("name", [name if name in QUICK else pytest.param(name, marks=thorough) for name in FAMILIES])
@@ -144,13 +146,23 @@ def test_every_gradient_is_reported_once_and_complete_during_the_last_weight_gra
     trained(mlp_job(3, "zb-h1", microbatches=4, accumulate=2, batches=4, batchnorm=True, reducer=Watching))
 
 
-@pytest.mark.parametrize(
-    "options",
-    [{"pipeline": "zb-h1"}, {"pipeline": "zb-h1", "sync": "dist_sync", "slice_bytes": 128}],
-    ids=str,
-)
-def test_replicas_with_unused_parameters_equal_a_plain_loop(tmp_path, options):
+@pytest.mark.parametrize("options", [{}, {"sync": "dist_sync", "slice_bytes": 128}], ids=str)
+def test_replicas_with_unused_parameters_equal_a_plain_loop(tmp_path, monkeypatch, options):
+    monkeypatch.setattr(comm_overlap, "LEAST", 1)  # even these few gradients are pushed early
     x, labels = samples()
     model, expected = plain_loop(x, labels)
-    assert_same(trained_replicas(tmp_path, x, labels, stages=2, microbatches=2, **options), model)
+    assert_same(trained_replicas(tmp_path, x, labels, stages=2, microbatches=2, pipeline="zb-h1", **options), model)
     assert losses(tmp_path) == pytest.approx(expected, abs=1e-5)
+
+
+@pytest.mark.parametrize("schedule", ["zb-h1", pytest.param("zb-interleaved", marks=thorough)])
+@pytest.mark.parametrize("sync", ["dist_sync", pytest.param("d_psgd", marks=thorough)])
+def test_elastic_replicas_have_the_losses_of_1f1b(tmp_path, monkeypatch, schedule, sync):
+    """All parameters are used, so the servers get every gradient while the last weight gradients are computed."""
+    monkeypatch.setattr(comm_overlap, "LEAST", 1)
+    for name in (schedule, "1f1b"):
+        cut = even_cut(4 if name == "zb-interleaved" else 2)
+        options = {"pipeline": name, "microbatches": 3, "partition": cut, "sync": sync, "epochs": 1}
+        more = {"slice_bytes": 128} if sync == "dist_sync" else {}
+        train_here(tmp_path / name, pipelines=2, stages=2, task={"train_size": 64}, **options, **more)
+    assert losses(tmp_path / schedule) == pytest.approx(losses(tmp_path / "1f1b"), abs=1e-6)

@@ -59,6 +59,7 @@ from tests.unit.cluster.test_authentication import KEY, hub
 pytestmark = pytest.mark.forkable
 
 COSTS = {Op.FORWARD: 0.010, Op.BACKWARD: 0.020, Op.UPDATE: 0.001, Op.REDUCE: 0.003}
+COSTS |= {Op.BACKWARD_INPUTS: 0.012, Op.BACKWARD_WEIGHTS: 0.008}
 TRAVEL_S = 0.002
 
 
@@ -87,6 +88,7 @@ JOBS = {
     "gpipe": ("gpipe", PipelineSpec(stages=3, microbatches=4), 16),
     "1f1b, replicas": ("1f1b", PipelineSpec(stages=3, microbatches=4, replicas=2), 16),
     "interleaved, a norm": ("interleaved", PipelineSpec(stages=4, stages_per_worker=2, microbatches=4, norm=True), 12),
+    "zero-bubble": ("zb-interleaved", PipelineSpec(stages=4, stages_per_worker=2, microbatches=4, replicas=2), 12),
     "pipedream, tied": ("pipedream", PipelineSpec(stages=3, tie=(0, 2)), 20),
     "replicas alone": ("dp", PipelineSpec(stages=1, replicas=3), 10),
 }
