@@ -122,6 +122,7 @@ def _schedules_and_precisions() -> list[GpuJob]:
     return [
         GpuJob("bert", "2x1", "--pipeline gpipe"),
         GpuJob("bert", "2x1", "--pipeline 1f1b"),
+        GpuJob("bert", "2x1", "--pipeline 2bw --clip-grad-norm 1", quick=False),
         GpuJob("bert", "2x1", "--pipeline interleaved --partition 1,1,1,1"),
         GpuJob("bert", "2x1", "--pipeline zb-interleaved --partition 1,1,1,1", quick=False),
         GpuJob("resnet", "2x2", "--pipeline zb-h1", reference="--pipeline 1f1b", quick=False),
