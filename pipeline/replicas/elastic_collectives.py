@@ -42,6 +42,7 @@ from pipeline.replicas.parameter_server import sharding
 from pipeline.replicas.parameter_server.discovery import find_servers, lookup_server
 from pipeline.replicas.parameter_server.health_check import watch
 from pipeline.replicas.parameter_server.recovery import ServerRecovery
+from pipeline.replicas.parameter_server.shared_slots import LocalServers
 from pipeline.replicas.shm.carrier import SharedMemoryCarrier
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 from pipeline.report.event_log import EventLog
@@ -211,6 +212,11 @@ class ElasticCollectives:
             self.settings.server_replicas,
         )
         self.elastic_group.servers = {server(number): address for number, (_, address) in enumerate(found)}
+        local = [server(number) for number, (host, _) in enumerate(found) if host == world.host]
+        if local and not self.settings.no_shared_memory:
+            self.elastic_group.local_servers = LocalServers(
+                self.elastic_group.p2p, local, report=self._report_no_shared_memory
+            )
 
     def _watch_servers(self) -> None:
         """Start a health check of each replicated server, to detect its loss and its return."""

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.core.peers import Peer, returning_server, server
 from pipeline.replicas.p2p.tcp import TcpCommunicator
+from pipeline.replicas.parameter_server.shared_slots import LocalServers
 from pipeline.replicas.shm.carrier import SharedMemoryCarrier
 from pipeline.replicas.sync_driver import CommContext, MixStats
 from pipeline.report.event_log import EventLog
@@ -32,6 +33,7 @@ class ElasticGroup:
         lost: the pipelines that were lost, in order.
         carriers: this worker's carriers through shared memory.
         servers: the addresses of the parameter servers.
+        local_servers: reaches those of this host through shared memory; None if it is not used.
         shares: the fraction of this stage that each server holds.
         copies: the number of servers that hold each slice.
         sought: server number -> the address at which a lost server may have restarted.
@@ -43,6 +45,7 @@ class ElasticGroup:
     def __init__(self, p2p: TcpCommunicator, *, stage: int, pipeline: int, stages: int, event_log: EventLog) -> None:
         self.p2p, self.stage, self.pipeline, self.event_log = p2p, stage, pipeline, event_log
         self.servers: Mapping[Peer, str] = {}
+        self.local_servers: LocalServers | None = None
         self.shares: tuple[float, ...] = ()
         self.copies = 1
         self.sought: dict[int, str] = {}
@@ -66,6 +69,7 @@ class ElasticGroup:
             stages=self._stages,
             shares=self.shares,
             copies=self.copies,
+            local_servers=self.local_servers,
         )
 
     def release_buffers(self) -> None:
@@ -122,6 +126,8 @@ class ElasticGroup:
             }
             peers = {**client.peers, **servers, **sought} if servers else client.peers
             self.p2p.set_peers(peers, client.generations, client.generation)
+            if self.local_servers is not None:
+                self.local_servers.set_addresses(servers)
 
     # --- collectives
 

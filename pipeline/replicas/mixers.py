@@ -307,6 +307,22 @@ class ReceivingMixer(Mixer):
         self._comm_context.stats.add_time(mixing_s=self._now() - started)
 
 
+class DirectMixer(Mixer):
+    """Mixer for blocking rounds over the weights alone, whose synchroniser keeps no reference to its input.
+
+    Nothing changes the weights during such a round, so it reads them in place instead of from a snapshot.
+    """
+
+    _weights: StageVector
+
+    def __init__(self, *arguments: Any, **keywords: Any) -> None:
+        super().__init__(*arguments, **keywords)
+        self._x = self._x.new_empty(0)
+
+    def _snapshot(self) -> Tensor:
+        return self._weights.flat_weights()
+
+
 class NullMixer(NoMixer):
     """Mixer that does nothing, for replicas that all-reduce their gradients."""
 

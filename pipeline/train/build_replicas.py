@@ -21,7 +21,7 @@ from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.group_mean_mixer import GroupMeanMixer, is_plain_group_mean
-from pipeline.replicas.mixers import Mixer, NullMixer, ReceivingMixer
+from pipeline.replicas.mixers import DirectMixer, Mixer, NullMixer, ReceivingMixer
 from pipeline.replicas.momentum import (
     DecayFirstReducer,
     KeepMomentum,
@@ -39,6 +39,7 @@ from pipeline.sync import FullSynchroniser, make_synchroniser
 from pipeline.sync.config import AveragingConfig
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.sync.parameter_server.dist_async import DistAsync
+from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.protocol import begin_anew, pushes_early
 from pipeline.train.plan import RunPlan, Task, make_sampler, partitioned_order, samples_read
 from pipeline.train.stateful import Stateful, SynchroniserState
@@ -262,6 +263,8 @@ def _make_mixer(
     make: Callable[..., Mixer] = ReceivingMixer if receives else Mixer
     if is_plain_group_mean(sync) and stage.weights.device.type == "cpu" and not on_device:
         make = partial(GroupMeanMixer, asks_early=plan.settings.wait != "reference")
+    if type(sync) is HetPipe and waits:
+        make, sync.lends_result = DirectMixer, True
     return make(
         vector,
         sync,

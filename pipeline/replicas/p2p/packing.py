@@ -78,4 +78,4 @@ def _tensor(memory: Tensor, at: int, layout: Layout) -> Tensor:
     if not layout.nbytes:
         return torch.empty(shape, dtype=dtype)
     flat = memory[at : at + layout.nbytes].view(dtype)
-    return flat if stride == (1,) else flat.as_strided(shape, stride, at // dtype.itemsize)
+    return flat if stride == (1,) else flat.as_strided(shape, stride, flat.storage_offset())

@@ -77,7 +77,7 @@ class HetPipe(ParameterServerSynchroniser):
             of every forward against the bound.
 
     Attributes:
-        lends_result: set by a caller that only copies from the result of `mix`, which is then not copied for it.
+        lends_result: set by a caller that only reads the results of `mix` and `renew`, which saves a copy.
     """
 
     partners: Partners = "none"
@@ -170,12 +170,10 @@ class HetPipe(ParameterServerSynchroniser):
     def _pulled(self, x: Tensor, weights: Tensor, *, clock: int) -> Tensor:
         """Return x with the servers' weights (all waves before `clock`) plus the updates not yet pushed."""
         before, self._pushed, self._incoming_clock = self._pushed, weights, clock
-        if before is None:
+        if before is not None and before is not weights:  # they are the same after a push, which leaves nothing pending
+            weights = sub(x[: self._count], before, out=before).add_(weights)
+        elif not self.lends_result:
             return cat([weights, x[self._count :]])
-        return self._with_rest(sub(x[: self._count], before, out=before).add_(weights), x)
-
-    def _with_rest(self, weights: Tensor, x: Tensor) -> Tensor:
-        """Return `weights` followed by the rest of x, without a copy if there is no rest."""
         return weights if x.numel() == self._count else cat([weights, x[self._count :]])
 
     def adopted(self) -> None:
@@ -226,10 +224,7 @@ class HetPipe(ParameterServerSynchroniser):
             self._pushed = x[: self._count].clone()  # the servers' weights are not adopted
             raise
         self._clock = max(known, clock)
-        if weights is None:
-            return x
-        self._incoming_clock = known
-        return self._with_rest(weights, x) if self.lends_result else cat([weights, x[self._count :]])
+        return x if weights is None else self._pulled(x, weights, clock=known)
 
     def _push(self, x: Tensor, updates: int, rate: float, *, reply: bool) -> CommGenerator[Tensor | None]:
         """Push this segment's unpushed updates; with `reply`, return the servers' weights.
