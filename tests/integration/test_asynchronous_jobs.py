@@ -1,11 +1,18 @@
-"""Jobs of several processes under 2BW and the lagged norm rule resume exactly."""
+"""Jobs of several processes under 2BW and the lagged norm rule equal the plain loop, and resume exactly."""
 
 from __future__ import annotations
 
-import pytest
+import json
+import subprocess
+import sys
 
-from tests.conftest import thorough
+import pytest
+import torch
+
+from tests.conftest import ROOT, thorough
+from tests.helpers.plain_loop import samples
 from tests.integration.test_jobs import assert_close, final, heturun, launchers
+from tests.unit.train.test_asynchronous_schedules import plain_weights
 
 pytestmark = pytest.mark.forkable
 
@@ -31,3 +38,14 @@ def test_a_resumed_run_equals_the_uninterrupted_run(tmp_path, layout, launcher, 
     text = heturun(resumed.parent, layout, checkpoint=str(resumed), resume=str(whole / "step-00000004"), **options)
     assert "after 4 updates, with gradient norms" in text
     assert_close(final(whole), final(resumed), 0.0)
+
+
+@thorough
+def test_replicas_in_processes_equal_the_plain_loop(tmp_path):
+    values = {"pipeline": "2bw", "microbatches": 2, "clip_grad_norm": 0.3, "placement": "2x2", "partition": "1,1"}
+    script = [sys.executable, "tests/helpers/plain_loop.py", str(tmp_path), json.dumps(values)]
+    command = [sys.executable, "-m", "heturun", "-w", "4", "--launcher", "local", *script]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=150, cwd=ROOT)
+    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    weights = torch.load(tmp_path / "stage0.pt") | torch.load(tmp_path / "stage1.pt")
+    torch.testing.assert_close(weights, plain_weights(*samples(), "2bw", 0.3), rtol=1e-5, atol=1e-5)

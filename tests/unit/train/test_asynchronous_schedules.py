@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import re
 from functools import partial
 from types import SimpleNamespace
@@ -10,18 +11,34 @@ import pytest
 import torch
 import torch.nn.functional as F
 
+import heturun
 from pipeline.data.epochs import START_OF_DATA
 from pipeline.errors import UserError
 from pipeline.train.checkpointing.migrations import migrate_settings
 from pipeline.train.checkpointing.resume import ResumeState
 from pipeline.train.plan import plan_run
 from pipeline.train.run import describe_run
+from tests.helpers.fit_script import Tied, rows
 from tests.helpers.plain_loop import EPOCHS, RECIPE, initial_model, samples, task_of
 from tests.helpers.stale_loop import StaleLoop
 from tests.helpers.threaded_jobs import train_here, train_in_threads
-from tests.helpers.tiny_task import tiny_settings, tiny_task
+from tests.helpers.tiny_task import tiny_settings, tiny_task, without_plots
 from tests.integration.test_jobs import assert_close, final
 from tests.unit.train.test_migrations import FIRST_RELEASE
+
+
+def plain_weights(x, labels, schedule, max_norm):
+    """Train the two-stage model in the plain loop, in batches of 16, with a drain after every epoch."""
+
+    def losses(first, stale):
+        return [F.cross_entropy(stale(x[first : first + 16]), labels[first : first + 16])]
+
+    model = initial_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9, weight_decay=0.01)
+    loop = StaleLoop(model, [[model[0]], [model[1]]], optimizer, schedule, max_norm=max_norm)
+    for _ in range(EPOCHS):
+        loop.train_until_drained(partial(losses, first) for first in range(0, len(x), 16))
+    return dict(model.state_dict())
 
 
 @pytest.mark.parametrize(
@@ -40,16 +57,7 @@ def test_a_run_that_drains_after_every_epoch_equals_the_plain_loop(tmp_path, sch
     values = {"pipeline": schedule, "microbatches": 2 if schedule == "2bw" else None, "partition": "1,1", "sync": sync}
     settings = tiny_settings(tmp_path, **RECIPE | values, batch_size=16 // pipelines, clip_grad_norm=max_norm)
     train_in_threads(settings, task_of(x, labels, weights), pipelines=pipelines, stages=2)
-
-    def losses(first, stale):
-        return [F.cross_entropy(stale(x[first : first + 16]), labels[first : first + 16])]
-
-    model = initial_model()
-    optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9, weight_decay=0.01)
-    loop = StaleLoop(model, [[model[0]], [model[1]]], optimizer, schedule, max_norm=max_norm)
-    for _ in range(EPOCHS):
-        loop.train_until_drained(partial(losses, first) for first in range(0, 80, 16))
-    torch.testing.assert_close(weights, dict(model.state_dict()), rtol=1e-5, atol=1e-5)
+    torch.testing.assert_close(weights, plain_weights(x, labels, schedule, max_norm), rtol=1e-5, atol=1e-5)
 
 
 @pytest.mark.parametrize("sync", ["d_psgd", "preduce", "adpsgd", "dist_async"])
@@ -93,3 +101,17 @@ def test_the_first_line_names_the_rule_which_stays_exact_for_a_run_from_a_releas
     assert f"norm rule {rule}" in describe_run(plan, world).split("; ")
     again = ResumeState("ck", START_OF_DATA, 0, plan.settings.to_values())
     assert plan_run(settings, tiny_task(), (4, 4), pipelines=1, resume=again).shape == plan.shape
+
+
+def test_fit_runs_2bw_with_the_users_optimiser_and_a_loop_of_their_own_refuses_it(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    model, data = Tied(), rows()[:8]
+    plain, (inputs, labels) = copy.deepcopy(model), torch.utils.data.default_collate(data)
+    loop = StaleLoop(plain, [[plain]], torch.optim.SGD(plain.parameters(), 0.5, 0.9), "2bw")
+    loop.train_until_drained([lambda stale: [F.cross_entropy(stale(inputs), labels)]] * 4)
+    optimizer = torch.optim.SGD(model.parameters(), 0.5, 0.9)
+    with without_plots():
+        heturun.fit(model, data, epochs=4, optimizer=optimizer, pipeline="2bw")
+    torch.testing.assert_close(model.state_dict(), plain.state_dict(), atol=1e-5, rtol=0)
+    with pytest.raises(UserError, match="--pipeline 2bw does not flush"):
+        heturun.Pipeline(model, optimizer, pipeline="2bw")
