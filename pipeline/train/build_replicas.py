@@ -167,7 +167,7 @@ def _elastic(
         ),
         on_rejoin=on_rejoin,
         timeout_s=world.timeout_s,
-        per_replica_momentum=mixes and stage.optimizer_keys != frozenset(),
+        per_replica_momentum=mixes and (stage.optimizer_keys != frozenset() or plan.clips_with_lag),
         follows_team_leader=world.pipeline % settings.team > 0,
         interruptible=settings.checkpoint is not None,
     )
