@@ -7,13 +7,15 @@
 All variants run the same model on the same micro-batches with one thread per rank. They are interleaved round by round,
 so that other load affects them equally. A speed-up is the median over the rounds of the ratio to the single process in
 the same round. Flushing schedules update once per batch of 8 micro-batches; pipedream and its ceiling update after
-every micro-batch.
+every micro-batch. Interleaved schedules and ZB-V cut the model into four stages, two per process. "torch's best" is
+its variant with the lowest median time.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import resource
 import statistics
@@ -54,10 +56,11 @@ sgd = partial(torch.optim.SGD, lr=1e-4, momentum=0.9, fused=True)
 
 @dataclass(frozen=True)
 class Case:
-    """A workload: the model, its two-stage partition, one micro-batch of inputs, and the batches per measurement."""
+    """A workload: the model, its two and four stages, one micro-batch of inputs, and the batches per measurement."""
 
     model: Callable[[], LayeredModel]
     counts: tuple[int, int]
+    quarters: tuple[int, int, int, int]
     inputs: Callable[[int], tuple[Tensor, ...]]
     batches: int
 
@@ -72,15 +75,25 @@ def _tokens(n: int) -> tuple[Tensor, ...]:
     return ids, torch.zeros_like(ids), torch.ones_like(ids)
 
 
+def _perceptron(width: int) -> Callable[[], LayeredModel]:
+    return partial(make_model, "mlp", inputs=width, width=width, depth=8, num_classes=width)
+
+
+_resnet18 = partial(make_model, "resnet18", num_classes=10, stem="cifar")
+_bert4 = partial(make_model, "bert-base", config=TINY_BERT, seq_length=64, tied=False)
 CASES: dict[str, Case] = {
-    "mlp": Case(
-        partial(make_model, "mlp", inputs=512, width=512, depth=8, num_classes=512), (4, 4), _normal(64, 512), 12
-    ),
-    "resnet18": Case(partial(make_model, "resnet18", num_classes=10, stem="cifar"), (6, 4), _normal(4, 3, 32, 32), 2),
-    "bert4": Case(partial(make_model, "bert-base", config=TINY_BERT, seq_length=64, tied=False), (3, 3), _tokens, 3),
-    "empty": Case(
-        partial(make_model, "mlp", inputs=64, width=64, depth=8, num_classes=64), (4, 4), _normal(8, 64), 150
-    ),
+    "mlp": Case(_perceptron(512), (4, 4), (2, 2, 2, 2), _normal(64, 512), 12),
+    "resnet18": Case(_resnet18, (6, 4), (3, 3, 2, 2), _normal(4, 3, 32, 32), 2),
+    "bert4": Case(_bert4, (3, 3), (2, 1, 1, 2), _tokens, 3),
+    "empty": Case(_perceptron(64), (4, 4), (2, 2, 2, 2), _normal(8, 64), 150),
+}
+TORCH_SCHEDULES = {  # name -> the class in torch.distributed.pipelining, and the stages of each process
+    "1F1B": ("Schedule1F1B", ((0,), (1,))),
+    "GPipe": ("ScheduleGPipe", ((0,), (1,))),
+    "interleaved 1F1B": ("ScheduleInterleaved1F1B", ((0, 2), (1, 3))),
+    "ZB-H1": ("ScheduleInterleavedZeroBubble", ((0,), (1,))),
+    "interleaved zero-bubble": ("ScheduleInterleavedZeroBubble", ((0, 2), (1, 3))),
+    "ZB-V": ("ScheduleZBVZeroBubble", ((0, 3), (1, 2))),
 }
 
 
@@ -141,30 +154,32 @@ def single(case: Case, *, per_microbatch: bool) -> Run:
 
 def torch_pipeline(case: Case, name: str, rank: int) -> Run:
     """torch.distributed.pipelining on Gloo, its transport for CPUs."""
-    from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGPipe
+    from torch.distributed import pipelining
 
-    model = case.model()
-    start, stop = bounds(case.counts, rank)
-    part = Part(model, start, stop)
-    stage = PipelineStage(part, rank, STAGES, torch.device("cpu"))
+    model, (class_name, layout) = case.model(), TORCH_SCHEDULES[name]
+    held = layout[rank]
+    counts = case.counts if len(held) == 1 else case.quarters
+    parts = nn.ModuleList(Part(model, *bounds(counts, stage)) for stage in held)
+    stages = [
+        pipelining.PipelineStage(part, stage, len(counts), torch.device("cpu"))
+        for part, stage in zip(parts, held, strict=True)
+    ]
 
     def loss(output: Any, target: Tensor) -> Tensor:
         output = output[0] if isinstance(output, tuple) else output
         return output.square().mean() / MICROBATCHES  # type: ignore[no-any-return]
 
-    kind = {"1f1b": Schedule1F1B, "gpipe": ScheduleGPipe}[name]
-    schedule = kind(stage, n_microbatches=MICROBATCHES, loss_fn=loss, scale_grads=False)
-    optimizer = sgd(part.parameters())
+    kind = getattr(pipelining, class_name)
+    is_single = issubclass(kind, pipelining.schedules.PipelineScheduleSingle)
+    schedule = kind(stages[0] if is_single else stages, n_microbatches=MICROBATCHES, loss_fn=loss, scale_grads=False)
+    optimizer = sgd(parts.parameters())
     data = [case.inputs(n) for n in range(MICROBATCHES)]
     whole = tuple(torch.cat(columns) for columns in zip(*data, strict=True))
     target = torch.zeros(len(whole[0]))
 
     def run(batches: int) -> None:
         for _ in range(batches):
-            if rank == 0:
-                schedule.step(*whole)
-            else:
-                schedule.step(target=target)
+            schedule.step(*(whole if 0 in held else ()), target=target if len(counts) - 1 in held else None)
             optimizer.step()
             optimizer.zero_grad()
 
@@ -175,9 +190,10 @@ def heturun_pipeline(case: Case, name: str, rank: int, transport: Any) -> tuple[
     """This project's executor over one of its transports."""
     schedule = SCHEDULES[name]
     microbatches = MICROBATCHES if schedule.splits_batches else 1
-    shape = PipelineSpec(stages=STAGES, microbatches=microbatches)
+    counts = case.quarters if schedule.interleaves else case.counts
+    shape = PipelineSpec(stages=len(counts), stages_per_worker=len(counts) // STAGES, microbatches=microbatches)
     stage = make_stage(
-        case.model(), case.counts, rank, sgd,
+        case.model(), counts, rank, sgd, stages_per_worker=shape.stages_per_worker,
         seed=0, criterion=MeanSquare(), in_flight=max_in_flight(schedule, shape, rank),
     )  # fmt: skip
     data = [case.inputs(n) for n in range(MICROBATCHES)]
@@ -222,10 +238,9 @@ def prepare(case: Case, variants: Sequence[str], rank: int) -> dict[str, Run]:
         "single, update per microbatch": lambda: single(case, per_microbatch=True) if rank == 0 else idle,
         "two independent": lambda: single(case, per_microbatch=False),
         "two independent, update per microbatch": lambda: single(case, per_microbatch=True),
-        "torch 1F1B": lambda: torch_pipeline(case, "1f1b", rank),
-        "torch GPipe": lambda: torch_pipeline(case, "gpipe", rank),
     }
-    for name in ("gpipe", "1f1b", "pipedream"):
+    makers |= {f"torch {name}": partial(torch_pipeline, case, name, rank) for name in TORCH_SCHEDULES}
+    for name in ("gpipe", "1f1b", "interleaved", "zb-h1", "zb-interleaved", "pipedream"):
         for backend in ("mpi", "gloo"):
             makers[f"ours {name} ({backend})"] = partial(_ours, case, name, rank, backend)
     return {variant: makers[variant]() for variant in (variants or makers)}
@@ -244,12 +259,12 @@ def _transport(backend: str, rank: int) -> Any:
     if backend == "gloo":
         from pipeline.transport.torch_dist import TorchTransport
 
-        return TorchTransport(dist.group.WORLD, who=WorkerId(rank))
+        return TorchTransport(dist.group.WORLD, who=WorkerId(rank, laps=2))
     from mpi4py import MPI
 
     from pipeline.transport.mpi import MpiTransport
 
-    return MpiTransport(MPI.COMM_WORLD, who=WorkerId(rank))
+    return MpiTransport(MPI.COMM_WORLD, who=WorkerId(rank, laps=2))
 
 
 def measure(case: Case, variants: Sequence[str], rounds: int, rank: int) -> dict[str, list[float]]:
@@ -310,10 +325,14 @@ def show(name: str, times: dict[str, list[float]]) -> None:
     """A table: milliseconds per micro-batch, speed-up over the single process, share of the ceiling, ratio to torch."""
 
     def ratio(base: str, variant: str) -> float:
+        if base not in times:  # left out by --variants
+            return math.nan
         return statistics.median(a / b for a, b in zip(times[base], times[variant], strict=True))
 
-    print(f"\n{name}: median of {len(times['single'])} rounds, {MICROBATCHES} micro-batches per batch")
-    print(f"{'variant':40} {'ms/mb':>8} {'speed-up':>9} {'of ceiling':>11} {'x torch 1F1B':>13}")
+    peers = (variant for variant in times if variant.startswith("torch"))
+    best = min(peers, key=lambda variant: statistics.median(times[variant]), default="")
+    print(f"\n{name}: median of {max(map(len, times.values()))} rounds, {MICROBATCHES} micro-batches per batch")
+    print(f"{'variant':40} {'ms/mb':>8} {'speed-up':>9} {'of ceiling':>11} {'x torch 1F1B':>13} {'x its best':>11}")
     for variant, seconds in times.items():
         each = "update per" in variant or "pipedream" in variant
         base = "single, update per microbatch" if each else "single"
@@ -321,7 +340,8 @@ def show(name: str, times: dict[str, list[float]]) -> None:
         pairs = 2 if variant.startswith("two") else 1
         print(
             f"{variant:40} {statistics.median(seconds) * 1e3:8.3f} {pairs * ratio(base, variant):9.2f} "
-            f"{pairs * ratio(ceiling, variant) / 2:11.2f} {pairs * ratio('torch 1F1B', variant):13.2f}"
+            f"{pairs * ratio(ceiling, variant) / 2:11.2f} {pairs * ratio('torch 1F1B', variant):13.2f} "
+            f"{pairs * ratio(best, variant):11.2f}"
         )
 
 
@@ -330,7 +350,7 @@ def show_memory(models: Sequence[str]) -> None:
     for name in models:
         print(f"\n{name}: peak memory of the two processes, MB")
         for variant in ("torch 1F1B", "torch GPipe", "ours 1f1b (mpi)", "ours gpipe (mpi)", "ours 1f1b (gloo)",
-                    "ours gpipe (gloo)", "ours pipedream (mpi)"):  # fmt: skip
+                    "ours gpipe (gloo)", "ours pipedream (mpi)", "torch ZB-H1", "ours zb-h1 (mpi)"):  # fmt: skip
             peak = launch([name], [variant], 1)["peak"]
             print(f"{variant:40} {peak[0] / 1e6:8.1f} {peak[1] / 1e6:8.1f}")
 
