@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from pipeline.errors import PeerLost
@@ -21,6 +23,7 @@ from pipeline.transport.protocol import bytes_of
 
 SMALL_BYTES = 1 << 16  # up to this size, one all-to-all exchange is faster than two phases
 BLOCK = 1 << 17  # elements
+NUMPY_BLOCK = 1 << 16
 
 
 class RoundSender(Protocol):
@@ -137,8 +140,10 @@ def mean_of(parts: Sequence[Tensor], result: Tensor) -> Tensor:
 
     `result` may be the first or the second part.
     """
+    if result.dtype in (torch.float32, torch.float64) and torch.get_num_threads() == 1:
+        _mean_in_numpy([part.numpy() for part in parts], result.numpy())
+        return result
     wide = result.dtype if result.dtype.itemsize >= 4 else torch.float32
-    exact_inverse = len(parts).bit_count() == 1  # then a multiplication gives the bits of the slower division
     for start in range(0, result.numel(), BLOCK):  # in blocks, so that the division finds the sum in the cache
         first, *rest = (part[start : start + BLOCK].to(wide) for part in parts)
         block = result[start : start + BLOCK]
@@ -146,13 +151,24 @@ def mean_of(parts: Sequence[Tensor], result: Tensor) -> Tensor:
         torch.add(first, rest[0], out=total)
         for part in rest[1:]:
             total += part
-        if exact_inverse:
-            total *= 1 / len(parts)
-        else:
-            total /= len(parts)
+        total /= len(parts)
         if total is not block:
             block.copy_(total)
     return result
+
+
+def _mean_in_numpy(parts: Sequence[NDArray[Any]], result: NDArray[Any]) -> None:
+    """Compute `mean_of` on one thread, where NumPy's cheaper calls allow blocks that fit the L2 cache."""
+    first, second, *rest = parts
+    exact_inverse = len(parts).bit_count() == 1  # then a multiplication gives the bits of the slower division
+    scale, by = (np.multiply, 1 / len(parts)) if exact_inverse else (np.divide, len(parts))
+    with np.errstate(all="ignore"):  # overflowed gradients are averaged too
+        for start in range(0, len(result), NUMPY_BLOCK):
+            block = slice(start, start + NUMPY_BLOCK)
+            total = np.add(first[block], second[block], out=result[block])
+            for part in rest:
+                total += part[block]
+            scale(total, by, out=total)
 
 
 def split(x: Tensor, members: Sequence[int]) -> list[Tensor]:

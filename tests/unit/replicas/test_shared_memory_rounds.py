@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from pipeline.errors import GroupBroken, PeerOverdue
+from pipeline.replicas.p2p.allreduce import mean_of
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.shm import carrier as carrier_module
 from pipeline.replicas.shm import outbox as outbox_module
@@ -145,6 +146,20 @@ def test_means_equal_those_of_tcp_and_only_remote_members_use_it(
                 assert all_equal(members.all_in_place(xs, next(rounds)), expected)
                 assert pairs == {(a, b) for a in group for b in group if hosts[a] != hosts[b]}
         assert not members.reports
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("count", [2, 3, 4, 7])
+def test_mean_has_the_same_bits_with_one_thread_and_with_several(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    parts = list(random_models(range(count), 140_001).values())
+    for number, part in enumerate(parts):
+        part[:1000] *= 1e-42  # subnormal
+        part[-2:] = torch.tensor([3e38, (-1) ** number * torch.inf])
+    means = []
+    for threads in (1, 2):
+        monkeypatch.setattr(torch, "get_num_threads", lambda threads=threads: threads)
+        means.append(mean_of(parts, torch.empty_like(parts[0])))
+    assert torch.equal(*(mean[:-1].view(torch.int32) for mean in means)) and all(mean[-1].isnan() for mean in means)
 
 
 @pytest.mark.parametrize("size", [10, ONE_PHASE, TWO_PHASES])
