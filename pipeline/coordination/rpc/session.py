@@ -414,8 +414,8 @@ class Session:
         for pipeline, generation in enumerate(present.generations):
             if pipeline == self.hello.pipeline:
                 continue
-            newer = generation > self.generations.get(pipeline, 0)
-            if pipeline in self.live and (newer or pipeline not in present.live):
+            # every loss starts a generation; a pipeline that is no longer live in the same one has finished
+            if pipeline in self.live and generation > self.generations.get(pipeline, 0):
                 self._change(PipelineLost(pipeline, generation, "while this one was not connected"))
             if pipeline in present.live and pipeline not in self.live:
                 self._change(PipelineJoined(pipeline, generation, peers[pipeline]))

@@ -10,6 +10,7 @@ from pipeline.coordination.rpc.codec import Message
 from pipeline.coordination.rpc.messages import (
     AwaitClock,
     BeginSegment,
+    Bye,
     GatherValue,
     Hello,
     JobRules,
@@ -98,3 +99,13 @@ def test_replies_after_a_reconnect_wait_for_missed_membership_changes(message: M
     network.reconnect(0)
     _, live = network.answers[0, number]
     assert live == (0, 1)
+
+
+def test_a_pipeline_that_finished_during_an_outage_does_not_count_as_lost() -> None:
+    network = Network(3)
+    network.cut.add(0)
+    network.lose(1)
+    network.ask(2, Bye())
+    assert network.state_machine.live == (0,)
+    network.reconnect(0)
+    assert network.sessions[0].live == (0, 2)  # as without the outage
