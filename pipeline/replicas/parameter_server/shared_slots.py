@@ -16,6 +16,7 @@ import json
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from itertools import count, islice
 from typing import Any, NamedTuple
 
@@ -38,6 +39,7 @@ STREAM = "shared slots"
 SLOTS = 3  # one is filled, one is served, one's reply is read
 MAX_SLOT_BYTES = 9 << 20  # larger slices, which hold whole parameters, would cost more memory than over TCP
 PAGE_BYTES = 4096
+CACHED_NOTICES = 512  # the same ones recur at every push, and a slice's copy has just flushed the CPU's caches
 
 
 class Notice(NamedTuple):
@@ -54,12 +56,32 @@ class Notice(NamedTuple):
     text: str = ""
 
     def to_payload(self) -> Payload:
-        return (torch.frombuffer(bytearray(json.dumps(self).encode()), dtype=torch.uint8),)
+        return _encoded(self)
 
     @staticmethod
     def of(payload: Payload) -> Notice:
-        handle, slot, nbytes, text = parse_json(bytes(view_of(payload[0])))
-        return Notice(None if handle is None else Handle.parse(handle), int(slot), int(nbytes), str(text))
+        return _decoded(bytes(view_of(payload[0])))
+
+
+@lru_cache(CACHED_NOTICES)
+def _encoded(notice: Notice) -> Payload:
+    return (torch.frombuffer(bytearray(json.dumps(notice).encode()), dtype=torch.uint8),)
+
+
+@lru_cache(CACHED_NOTICES)
+def _decoded(data: bytes) -> Notice:
+    handle, slot, nbytes, text = parse_json(data)
+    return Notice(None if handle is None else Handle.parse(handle), int(slot), int(nbytes), str(text))
+
+
+@lru_cache(CACHED_NOTICES)
+def _packed(notice: Notice) -> bytes:
+    return b"".join(pack(notice.to_payload()))
+
+
+@lru_cache(CACHED_NOTICES)
+def _unpacked(frame: bytes) -> Notice:
+    return Notice.of(unpack(torch.frombuffer(bytearray(frame), dtype=torch.uint8)))
 
 
 class Slots:
@@ -67,22 +89,27 @@ class Slots:
 
     def __init__(self, segment: Segment) -> None:
         self._segment, self._bytes = segment, segment.tensor(torch.uint8)
+        self._array = self._bytes.numpy()
         self.handle, self.slot_bytes = segment.handle, segment.nbytes // SLOTS
 
     def write(self, slot: int, pieces: Pieces, text: str = "") -> Notice:
         """Copy a packed payload into a slot of this process's own segment, and return its announcement."""
-        nbytes, at = sum(map(len, pieces)), 0
-        target = self.read(slot, nbytes).numpy()
-        for piece in pieces:
-            target[at : at + len(piece)] = np.frombuffer(piece, np.uint8)
+        nbytes = sum(map(len, pieces))
+        at = self._start(slot, nbytes)
+        for piece in filter(None, pieces):
+            self._array[at : at + len(piece)] = np.frombuffer(piece, np.uint8)  # releases the GIL
             at += len(piece)
         return Notice(self.handle, slot, nbytes, text)
 
     def read(self, slot: int, nbytes: int) -> Tensor:
         """Return a view of a slot's first bytes; raises `ValueError` if it has no such bytes."""
+        start = self._start(slot, nbytes)
+        return self._bytes[start : start + nbytes]
+
+    def _start(self, slot: int, nbytes: int) -> int:
         if not (0 <= slot < SLOTS and 0 <= nbytes <= self.slot_bytes):
             raise ValueError(f"{nbytes} bytes in slot {slot}: a segment has {SLOTS} slots of {self.slot_bytes} bytes")
-        return self._bytes[slot * self.slot_bytes :][:nbytes]
+        return slot * self.slot_bytes
 
 
 # --- the server
@@ -182,7 +209,7 @@ class _SlotConnection:
     def _fill_free_slots(self) -> None:
         for slot, pieces in islice(self._unsent, SLOTS - len(self._unanswered)):
             notice = self._tunnel.requests.write(slot, pieces, self._stream)
-            self._connection.ask(self._header, [list(map(bytes, pack(notice.to_payload())))], in_background=False)
+            self._connection.ask(self._header, [[_packed(notice)]], in_background=False)
             self._tunnel.p2p.count_sent(tensor_bytes(pieces))
             self._unanswered.append(slot)
 
@@ -191,12 +218,12 @@ class _SlotConnection:
 
     def answer(self, take: Callable[[int], Any]) -> tuple[int, Any]:
         self._fill_free_slots()
-        kind, memory = self._connection.answer(lambda nbytes: torch.empty(nbytes, dtype=torch.uint8))
+        kind, frame = self._connection.answer(bytearray)
         self._unanswered.popleft()
         if kind == FrameKind.REFUSED:
-            return kind, memory
+            return kind, torch.tensor(list(frame), dtype=torch.uint8)
         try:
-            return kind, self._tunnel.reply(Notice.of(unpack(memory)))
+            return kind, self._tunnel.reply(_unpacked(bytes(frame)))
         except SharedMemoryUnavailable as error:  # the retry probes again, and then finds a dead server or falls back
             raise GroupBroken(self._tunnel.peer) from error
 
