@@ -24,7 +24,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from pipeline.core.trace import bubble_fraction, kind  # noqa: E402
+from pipeline.core.trace import kind  # noqa: E402
 from pipeline.schedules.config import ScheduleConfig  # noqa: E402
 from pipeline.schedules.launch_order import NOMINAL_COST  # noqa: E402
 from pipeline.schedules.orders import SCHEDULES  # noqa: E402
@@ -44,10 +44,12 @@ def spec_of(schedule: str, options: argparse.Namespace) -> PipelineSpec:
 
 
 def ideal_bubble(schedule: str, spec: PipelineSpec) -> float:
-    """Return the bubble of one batch on a virtual clock."""
-    feed = range(spec.microbatches)
+    """Return the bubble of a step on a virtual clock, in the steady state, since consecutive batches may overlap."""
+    feed = range((WARMUP + 2) * spec.microbatches)
     programs = {(0, worker): program(SCHEDULES[schedule], spec, worker, feed) for worker in range(spec.workers)}
-    return bubble_fraction(simulate(programs, cost=lambda pipeline, worker, action: NOMINAL_COST.get(action.op, 0)))
+    spans = simulate(programs, cost=lambda pipeline, worker, action: NOMINAL_COST.get(action.op, 0))
+    *_, before, last = (span.end for span in spans if span.stage == 0 and kind(span.action) == "U")
+    return 1 - 3 * spec.stages_per_worker * spec.microbatches / (last - before)
 
 
 def step_ms(schedule: str, options: argparse.Namespace) -> float:

@@ -240,7 +240,7 @@ def prepare(case: Case, variants: Sequence[str], rank: int) -> dict[str, Run]:
         "two independent, update per microbatch": lambda: single(case, per_microbatch=True),
     }
     makers |= {f"torch {name}": partial(torch_pipeline, case, name, rank) for name in TORCH_SCHEDULES}
-    for name in ("gpipe", "1f1b", "interleaved", "zb-h1", "zb-interleaved", "pipedream"):
+    for name in ("gpipe", "1f1b", "interleaved", "zb-h1", "zb-h2", "zb-interleaved", "pipedream"):
         for backend in ("mpi", "gloo"):
             makers[f"ours {name} ({backend})"] = partial(_ours, case, name, rank, backend)
     return {variant: makers[variant]() for variant in (variants or makers)}

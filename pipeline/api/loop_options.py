@@ -30,7 +30,7 @@ def check_loop_options(options: Options) -> None:
     if not schedule_of(settings.pipeline).flushes:
         raise UserError(
             f"--pipeline {settings.pipeline} does not flush after a batch, so pipe.step could not return its loss; "
-            "choose 1f1b, gpipe, interleaved, zb-h1 or zb-interleaved, or use heturun.fit"
+            "choose 1f1b, gpipe, interleaved or a zero-bubble schedule, or use heturun.fit"
         )
     if settings.synchroniser not in SYNCHRONISERS:
         raise UserError(

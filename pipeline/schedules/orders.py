@@ -87,7 +87,16 @@ def zero_bubble(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program
     first. If a forward and both halves of a backward take equally long, the bubble is a third of 1F1B's.
     """
     for batch in _batches(feed, spec):
-        yield from _split_backwards(interleaved_order(worker, spec, batch, stride=1), worker)
+        yield from _split_backwards(interleaved_order(worker, spec, batch, stride=1), worker, lag=worker)
+
+
+def zero_bubble_h2(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
+    """Yield the ZB-H2 order: workers run twice as far ahead as in ZB-H1, and postpone twice as many weight gradients.
+
+    No worker then waits within a batch, and the first begins the next batch while the others finish theirs.
+    """
+    for batch in _batches(feed, spec):
+        yield from _split_backwards(interleaved_order(worker, spec, batch, stride=2), worker, lag=2 * worker)
 
 
 def pipedream(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
@@ -125,10 +134,17 @@ SCHEDULES: dict[str, Schedule] = {
             splits_backward=True,
         ),
         Schedule(
+            "zb-h2",
+            zero_bubble_h2,
+            True,
+            "ZB-H2 (Qi et al., 2024): stores twice the activations of ZB-H1, so that batches overlap without a bubble",
+            splits_backward=True,
+        ),
+        Schedule(
             "zb-interleaved",
             zero_bubble,
             True,
-            "interleaved ZB-H1: several stages per worker and postponed weight gradients, for the smallest bubble",
+            "interleaved ZB-H1: several stages per worker and postponed weight gradients, for a smaller bubble",
             interleaves=True,
             splits_backward=True,
         ),
@@ -203,8 +219,8 @@ def interleaved_order(worker: int, spec: PipelineSpec, batch: list[int], *, stri
     return _overlapped(forwards, backwards, window)
 
 
-def _split_backwards(order: Iterable[Action], worker: int) -> Program:
-    """Split each backward, and postpone its second half by `worker` backwards; stage 0 has only that half."""
+def _split_backwards(order: Iterable[Action], worker: int, *, lag: int) -> Program:
+    """Split each backward, and postpone its second half by `lag` backwards; stage 0 has only that half."""
     postponed: deque[Action] = deque()
     for action in order:
         if action.op is not Op.BACKWARD or action.stage_on(worker) == 0:
@@ -212,7 +228,7 @@ def _split_backwards(order: Iterable[Action], worker: int) -> Program:
             continue
         yield action._replace(op=Op.BACKWARD_INPUTS)
         postponed.append(action._replace(op=Op.BACKWARD_WEIGHTS))
-        if len(postponed) > worker:
+        if len(postponed) > lag:
             yield postponed.popleft()
     yield from postponed
 

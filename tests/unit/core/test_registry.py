@@ -88,7 +88,7 @@ def test_one_registry_entry_adds_a_schedule(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setitem(SCHEDULES, "toy", SCHEDULES["dp"])
     assert parse_resnet(["--pipeline", "toy"]).pipeline == "toy"
     assert (
-        "{gpipe,1f1b,interleaved,zb-h1,zb-interleaved,pipedream,2bw,hetpipe,dp,toy}"
+        "{gpipe,1f1b,interleaved,zb-h1,zb-h2,zb-interleaved,pipedream,2bw,hetpipe,dp,toy}"
         in make_parser("resnet").format_help()
     )
 

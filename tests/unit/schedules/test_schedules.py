@@ -138,7 +138,7 @@ def test_each_stage_pair_between_two_workers_has_its_own_channel() -> None:
 def test_max_in_flight_is_counted_per_stage() -> None:
     shape = PipelineSpec(stages=4, microbatches=8)
     found = {name: [max_in_flight(SCHEDULES[name], shape, worker)[worker] for worker in range(4)] for name in FLUSHED}
-    assert found == {name: [8, 8, 8, 8] if name == "gpipe" else [4, 3, 2, 1] for name in FLUSHED}
+    assert found == {name: [4, 3, 2, 1] for name in FLUSHED} | {"gpipe": [8, 8, 8, 8], "zb-h2": [7, 5, 3, 1]}
     several = PipelineSpec(stages=4, stages_per_worker=2, microbatches=8)
     assert max_in_flight(SCHEDULES["interleaved"], several, 1) == {1: 3, 3: 1}
     endless = PipelineSpec(stages=4)

@@ -13,7 +13,7 @@ from pipeline.schedules.program import peak_versions, program, programs, recompu
 from pipeline.schedules.validator import simulate, validate
 
 COSTS = {Op.FORWARD: 1.0, Op.BACKWARD: 2.0, Op.BACKWARD_INPUTS: 1.0, Op.BACKWARD_WEIGHTS: 1.0}
-H1, INTERLEAVED = SCHEDULES["zb-h1"], SCHEDULES["zb-interleaved"]
+H1, H2, INTERLEAVED = SCHEDULES["zb-h1"], SCHEDULES["zb-h2"], SCHEDULES["zb-interleaved"]
 
 
 def spec_of(workers, each, microbatches, **more):
@@ -65,17 +65,32 @@ def test_every_worker_holds_as_many_microbatches_as_the_first_under_1f1b(each):
         assert peak_versions(order) == 1
 
 
+@pytest.mark.parametrize("workers", [1, 2, 3, 4])
+def test_h2_has_no_bubble_unless_the_stages_meet_at_every_update(workers):
+    def step(**more):
+        written = programs(H2, spec_of(workers, 1, 8, **more), range(24))
+        spans = simulate(
+            {(0, worker): iter(each) for worker, each in enumerate(written)},
+            cost=lambda pipeline, worker, action: COSTS.get(action.op, 0.0),
+        )
+        *_, before, last = (span.end for span in spans if span.stage == 0 and span.action.op is Op.UPDATE)
+        return last - before
+
+    assert step() == 24
+    assert step(norm=True) == step(tie=(0, workers - 1)) == 24 + workers - 1
+
+
 def test_a_stage_whose_backward_begins_at_once_is_not_recomputed():
     assert [recomputed_stages(H1, spec_of(3, 1, 6), worker) for worker in range(3)] == [{0}, {1}, set()]
 
 
 @pytest.mark.parametrize("ordered", [False, True])
-@pytest.mark.parametrize("each", [1, 2, 3])
-def test_the_programs_finish(each, ordered):
+@pytest.mark.parametrize(("schedule", "each"), [(H1, 1), (H2, 1), (INTERLEAVED, 2), (INTERLEAVED, 3)])
+def test_the_programs_finish(schedule, each, ordered):
     passes = ({"replicas": 2, "norm": True}, {"mixing": 1, "first_come": True}, {"accumulate": 2, "mixing": 1})
     for workers in range(1, 6):
         ties = tuple((owner, borrower) for borrower in range(workers) for owner in range(workers))
         for microbatches in (1, 2, 3, 5, 7):
             more = passes[(workers + microbatches) % 3]
             spec = spec_of(workers, each, microbatches, ordered=ordered, ties=ties, **more)
-            validate(INTERLEAVED, spec, 3 * microbatches)
+            validate(schedule, spec, 3 * microbatches)

@@ -161,7 +161,7 @@ def test_task_specific_options_are_unknown_to_the_other_task(capsys: pytest.Capt
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("--pipeline zbv", "--pipeline zbv: choose from gpipe, 1f1b, interleaved, zb-h1, zb-interleaved, pipedream"),
+        ("--pipeline zbv", "--pipeline zbv: choose from gpipe, 1f1b, interleaved, zb-h1, zb-h2, zb-interleaved"),
         ("--pipeline zb-h1 --compile", "--compile with --pipeline zb-h1: a compiled backward cannot be split"),
         ("--pipeline zb-h1 --stages-per-worker 2", "one stage there; choose interleaved or zb-interleaved"),
         ("--epochs many", "argument --epochs: 'many' is not a whole number"),
@@ -225,7 +225,7 @@ def test_stages_per_worker_defaults_to_two_only_for_interleaved() -> None:
 
 
 def test_microbatches_default_to_four_where_a_batch_is_split() -> None:
-    assert [Settings(pipeline=name).num_microbatches for name in SCHEDULES] == [4, 4, 4, 4, 4, 1, 4, 1, 1]
+    assert [Settings(pipeline=name).num_microbatches for name in SCHEDULES] == [4, 4, 4, 4, 4, 4, 1, 4, 1, 1]
     assert Settings(pipeline="1f1b", batch_size=3).num_microbatches == 3
 
 
@@ -249,7 +249,7 @@ def test_help_shows_every_option_and_default() -> None:
     assert (
         "--batch-size N" in text
         and "(default: 128)" in text
-        and "{gpipe,1f1b,interleaved,zb-h1,zb-interleaved,pipedream,2bw,hetpipe,dp}" in text
+        and "{gpipe,1f1b,interleaved,zb-h1,zb-h2,zb-interleaved,pipedream,2bw,hetpipe,dp}" in text
     )
     markdown = flags_as_markdown()
     assert all(f"`{option(flag.field)}`" in markdown for flags in GROUPS.values() for flag in flags)

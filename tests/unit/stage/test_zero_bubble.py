@@ -47,6 +47,11 @@ def test_a_perceptron_equals_unsplit_training_bit_for_bit(workers, each, microba
     assert_equal(trained(job), Unsplit(job).train(), tolerance=0)
 
 
+def test_h2_equals_unsplit_training_bit_for_bit():
+    job = mlp_job(3, "zb-h2", microbatches=6, batchnorm=True)
+    assert_equal(trained(job), Unsplit(job).train(), tolerance=0)
+
+
 @pytest.mark.parametrize(
     "options",
     [{"recompute": True}, {"amp": torch.bfloat16}, {"amp": torch.float16, "loss_scale": 2.0**19}, {"max_norm": 0.05}],
