@@ -76,7 +76,8 @@ class LayoutCosts:
         """Format the measured blocks, and the time per batch of the stages made of them, as plain-text tables."""
         owner = ["stage", *(str(stage) for stage, count in enumerate(counts) for _ in range(count))]
         blocks = [(*row, stage) for row, stage in zip(block_rows(self._blocks), owner, strict=True)]
-        stages, rows = self.stages(counts), [("stage", "blocks", "compute", "update", "averaging", "transfer", "total")]
+        stages = self.stages(counts)
+        rows: list[tuple[str, ...]] = [("stage", "blocks", "compute", "update", "averaging", "transfer", "total")]
         for number, (each, count) in enumerate(zip(stages, counts, strict=True)):
             seconds = each.compute_s, each.update_s, each.averaging_s, each.transfer_s, each.total_s
             rows.append((f"{number}: {each.first} .. {each.last}", str(count), *map(milliseconds, seconds)))

@@ -220,7 +220,8 @@ def _saved_attributes(kind: type) -> tuple[str, ...]:
 
 
 def _saves_through_hooks(node: Node) -> bool:
-    for name in _saved_attributes(type(node)):
+    kind: type = type(node)
+    for name in _saved_attributes(kind):
         saved = getattr(node, name)
         if any(getattr(each, "unpack_hook", None) for each in (saved if isinstance(saved, tuple) else (saved,))):
             return True
