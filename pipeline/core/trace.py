@@ -37,7 +37,7 @@ class Span(NamedTuple):
 
 
 class Recorder:
-    """Ring buffer of the spans of one rank's last `steps` steps; `record` costs well under a microsecond.
+    """Ring buffer of the spans of one rank's last `steps` steps; `record` only appends a tuple.
 
     Earlier steps are kept too, as long as the buffer holds at most `actions` spans.
 

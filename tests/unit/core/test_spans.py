@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
-from time import perf_counter
 
 import pytest
 
@@ -73,18 +73,15 @@ def test_recorder_keeps_only_the_last_steps() -> None:
     assert recorder.spans()[0] == Span(1, 2, "F1", 1, 1.5)
 
 
-def test_recording_a_span_costs_less_than_a_microsecond() -> None:
-    recorder = Recorder(pipeline=0, stage=0, steps=2)
-
-    def cost_s(times: int = 20_000) -> float:
-        start = perf_counter()
-        for _ in range(times):
-            recorder.record("F0", 0.0, 1.0)
-        seconds = perf_counter() - start
-        recorder.end_step()
-        return seconds / times
-
-    assert min(cost_s() for _ in range(5)) < 1e-6
+def test_recording_a_span_calls_no_other_python_function() -> None:
+    """Every action is recorded, so building a `Span` has to wait until the spans are read."""
+    recorder, called = Recorder(pipeline=0, stage=0, steps=2), []
+    sys.setprofile(lambda frame, event, _: called.append(frame.f_code.co_name) if event == "call" else None)
+    try:
+        recorder.record("F0", 0.0, 1.0)
+    finally:
+        sys.setprofile(None)
+    assert called == ["record"]
 
 
 def test_chrome_trace_has_one_event_per_span_and_names_the_stages(tmp_path: Path) -> None:
