@@ -47,7 +47,8 @@ def socket_lines(net: TwoHosts, host: str, options: str, pids: list[int]) -> lis
 
 def words(balance: str, *more: str) -> list[str]:
     emulated = ["--emulate", f"15,15,{WEIGHTS_MB}", "--max-steps", "2000"]
-    return ["--kvstore", "dist_async", "--server-balance", balance, *emulated, *more]
+    countable = "--no-shared-memory"  # `carried` sees only sockets
+    return ["--kvstore", "dist_async", "--server-balance", balance, countable, *emulated, *more]
 
 
 @thorough
