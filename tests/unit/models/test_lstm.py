@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import sys
 from collections import Counter
 from collections.abc import Sequence
@@ -311,4 +312,4 @@ def test_incompatible_lstm_options_are_rejected(flags: dict[str, object], places
 def test_lstm_beats_the_unigram_baseline_on_wikitext() -> None:
     text = str(shared_data("wiki") / "wiki.test.raw")
     printed = run("language_model.py", "--text", text, "--num_epochs", "2")
-    assert float(printed.split()[-3]) <= 0.6, printed
+    assert float(re.findall(r"([\d.]+) of the unigram", printed)[-1]) <= 0.6, printed
