@@ -27,7 +27,10 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import GradientEdge, _engine_run_backward, get_gradient_edge
 
+from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+
+logger = get_logger(__name__)
 
 Node = Any  # of the autograd graph; torch's class for it lacks the attributes of the concrete ones
 Graph = Mapping[Node, Sequence[Node]]  # node -> the nodes that it passes gradients to
@@ -108,6 +111,18 @@ class WeightGradients:
             self._groups.popleft().accumulate()
 
 
+@cache
+def can_split() -> bool:
+    """Whether torch shows which tensors were saved through hooks; if not, warn once.
+
+    Without that, the second pass could repeat a checkpointed forward, and update its BatchNorm statistics again.
+    """
+    if hasattr(torch._C._autograd.SavedTensor, "unpack_hook"):
+        return True
+    logger.warning(f"warning: torch {torch.__version__} cannot split a backward, so the bubble remains; upgrade torch")
+    return False
+
+
 def backward_inputs(outputs: Sequence[Tensor], gradients: Gradients, inputs: Sequence[Tensor]) -> WeightGradients:
     """Run the part of `torch.autograd.backward(outputs, gradients)` that sets the `grad` of the leaves `inputs`.
 
@@ -117,7 +132,7 @@ def backward_inputs(outputs: Sequence[Tensor], gradients: Gradients, inputs: Seq
     roots = [get_gradient_edge(output).node for output in outputs]
     graph, rest = _graph_from(roots), WeightGradients()
     is_plain = any(_NEEDS_PLAIN_BACKWARD.search(kind.__name__) for kind in set(map(type, graph)))
-    groups = [] if is_plain else _groups(graph, _input_path(graph, inputs), roots)
+    groups = [] if is_plain or not can_split() else _groups(graph, _input_path(graph, inputs), roots)
     waiting = {group for group in groups if _can_wait(group)}
     if not waiting:
         torch.autograd.backward(outputs, gradients)
