@@ -212,7 +212,7 @@ class Executor:
             Op.LOAD: self._load,
             Op.FORWARD: self._forward,
             Op.BACKWARD: self._backward,
-            Op.BACKWARD_INPUTS: self._backward_inputs,
+            Op.BACKWARD_INPUTS: self._backward,
             Op.BACKWARD_WEIGHTS: self._backward_weights,
             Op.SEND_ACTIVATION: self._send,
             Op.RECV_ACTIVATION: self._receive,
@@ -360,16 +360,10 @@ class Executor:
             buffers.outputs[microbatch] = outputs
 
     def _backward(self, action: Action) -> None:
-        _, microbatch, stage = action
+        op, microbatch, stage = action
         buffers = self._buffers[stage]
-        gradients = self.stage.backward(microbatch, buffers.gradients.pop(microbatch, ()), chunk=buffers.chunk)
-        if not buffers.first:
-            buffers.input_gradients[microbatch] = gradients
-
-    def _backward_inputs(self, action: Action) -> None:
-        _, microbatch, stage = action
-        buffers = self._buffers[stage]
-        gradients = self.stage.backward_inputs(microbatch, buffers.gradients.pop(microbatch, ()), chunk=buffers.chunk)
+        backward = self.stage.backward if op is Op.BACKWARD else self.stage.backward_inputs
+        gradients = backward(microbatch, buffers.gradients.pop(microbatch, ()), chunk=buffers.chunk)
         if not buffers.first:
             buffers.input_gradients[microbatch] = gradients
 

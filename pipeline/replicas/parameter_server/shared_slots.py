@@ -20,7 +20,6 @@ from functools import lru_cache
 from itertools import count, islice
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -31,6 +30,7 @@ from pipeline.replicas.p2p.communicator import Communicator, Pieces, RpcConnecti
 from pipeline.replicas.p2p.frames import ALIGNED, FrameKind, Header, stream_id, tensor_bytes, view_of
 from pipeline.replicas.p2p.packing import pack, unpack
 from pipeline.replicas.parameter_server.shard_store import ShardStore
+from pipeline.replicas.shm.outbox import copy_pieces
 from pipeline.sync.comm_ops import Payload
 from pipeline.transport import shared_memory
 from pipeline.transport.shared_memory import Handle, Segment, SharedMemoryUnavailable
@@ -89,16 +89,12 @@ class Slots:
 
     def __init__(self, segment: Segment) -> None:
         self._segment, self._bytes = segment, segment.tensor(torch.uint8)
-        self._array = self._bytes.numpy()
         self.handle, self.slot_bytes = segment.handle, segment.nbytes // SLOTS
 
     def write(self, slot: int, pieces: Pieces, text: str = "") -> Notice:
         """Copy a packed payload into a slot of this process's own segment, and return its announcement."""
         nbytes = sum(map(len, pieces))
-        at = self._start(slot, nbytes)
-        for piece in filter(None, pieces):
-            self._array[at : at + len(piece)] = np.frombuffer(piece, np.uint8)  # releases the GIL
-            at += len(piece)
+        copy_pieces(pieces, self._segment.view(self._start(slot, nbytes), nbytes))
         return Notice(self.handle, slot, nbytes, text)
 
     def read(self, slot: int, nbytes: int) -> Tensor:
