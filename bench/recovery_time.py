@@ -1,7 +1,7 @@
-"""Recovery from killed and frozen workers: the survivors' stall, the time to rejoin, and throughput under faults.
+"""Recovery from killed and frozen processes: the survivors' stall, the time to rejoin, and throughput under faults.
 
     python bench/recovery_time.py                          all, 20 rounds each and 5 minutes of faults: about 15 minutes
-    python bench/recovery_time.py --only kill --rounds 5   only one of kill (with restarts), freeze, throughput
+    python bench/recovery_time.py --only kill --rounds 5   only one of kill, freeze, coordinator, throughput
     python bench/recovery_time.py --minutes 1              a shorter throughput run
 
 Jobs run under heturun with emulated stages and the real schedule, transport, coordinator and synchroniser. Faults are
@@ -9,6 +9,8 @@ injected from outside at seeded times. All measurements come from the workers' e
 
 stall         the longest interval between two updates of any worker of the other pipelines that overlaps the 3 s
               (freeze: heartbeat timeout + 3 s) after the fault; it includes one normal step
+coordinator   the longest interval between two updates of any worker, from the fault until all update again; for a
+              frozen coordinator it includes the time to notice the silence
 restart       from the start of the restarted pipeline's last process to its first update on all stages
 state source  the replica that sends its state: how long it pauses for the copy, and its longest step in the half
               second around it
@@ -20,6 +22,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import signal
 import sys
 import tempfile
 import time
@@ -34,6 +37,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from bench.fault_injection import FaultyJob, longest_pause, process_start
 
 ENDLESS = 1_000_000  # more updates than any run reaches
+COORDINATOR = "pipeline.coordination.server"
+PARTS = ("kill", "freeze", "coordinator", "throughput")
 WATCH_S = 3.0
 CALM_S = 1.0
 TIMEOUT_S = 180.0
@@ -56,7 +61,7 @@ def job(
             yield running
 
 
-def survivors_stall(running: FaultyJob, victim: int, fault: float, within_s: float) -> float:
+def survivors_stall(running: FaultyJob, victim: int | None, fault: float, within_s: float) -> float:
     """Return the longest interval between updates of the surviving pipelines after the fault."""
     pauses = []
     for pipeline in range(running.pipelines):
@@ -128,6 +133,22 @@ def measure_freezes(rounds: int, seed: int, *, heartbeat_s: float, **shape: obje
     yield row("SIGCONT to first update", returns, "s")
 
 
+def measure_coordinator(rounds: int, seed: int, *, heartbeat_s: float, **shape: object) -> Iterator[str]:
+    """The coordinator is killed and frozen in turn, and heturun replaces it."""
+    random, stalls = Random(seed), {signal.SIGKILL: list[float](), signal.SIGSTOP: list[float]()}
+    with job(heartbeat_s=heartbeat_s, **shape) as running:  # type: ignore[arg-type]
+        for fault in [*stalls] * rounds:
+            time.sleep(CALM_S * random.uniform(1.0, 2.0))
+            (old,), began = running.running(COORDINATOR), time.time()
+            os.kill(old, fault)
+            running.wait_until(lambda old=old: {*running.running(COORDINATOR)} - {old}, what="a new coordinator")
+            running.wait_for_updates(20, after=time.time())  # more than the batches that were granted in advance
+            stalls[fault].append(survivors_stall(running, None, began, time.time() - began))
+            print(f"coordinator, {fault.name}: {stalls[fault][-1]:.2f} s", file=sys.stderr, flush=True)
+    yield row("stall after kill -9 of the coordinator", stalls[signal.SIGKILL], "s")
+    yield row(f"stall after SIGSTOP of the coordinator, heartbeat {heartbeat_s:g} s", stalls[signal.SIGSTOP], "s")
+
+
 def active_pipelines(running: FaultyJob, now: float) -> set[int]:
     """The pipelines that have made an update lately."""
     return {p for p in range(running.pipelines) if running.entries("update", pipeline=p, after=now - ALIVE_S)}
@@ -194,7 +215,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=20, help="number of kills, and of freezes")
     parser.add_argument("--minutes", type=float, default=5.0, help="duration of the throughput run")
     parser.add_argument("--faults", type=int, default=20, help="faults in the throughput run")
-    parser.add_argument("--only", choices=["kill", "freeze", "throughput"], action="append", help="may be repeated")
+    parser.add_argument("--only", choices=PARTS, action="append", help="may be repeated")
     parser.add_argument("--stages", type=int, default=2, help="stages of the kill and freeze jobs")
     parser.add_argument("--pipelines", type=int, default=3, help="pipelines of the kill and freeze jobs")
     parser.add_argument("--replicas", type=int, default=8, help="single-stage replicas of the throughput run")
@@ -204,7 +225,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--out", type=Path, help="also write the table to this Markdown file")
     options = parser.parse_args()
-    wanted = options.only or ["kill", "freeze", "throughput"]
+    wanted = options.only or PARTS
     common = {"step_ms": options.step_ms, "heartbeat_s": options.heartbeat, "sync": options.sync.split()}
     shape = {"stages": options.stages, "pipelines": options.pipelines, **common}
     lines = [
@@ -220,6 +241,8 @@ def main() -> None:
         lines += measure_kills(options.rounds, options.seed, **shape)
     if "freeze" in wanted:
         lines += measure_freezes(options.rounds, options.seed, **shape)
+    if "coordinator" in wanted:
+        lines += measure_coordinator(options.rounds, options.seed, **shape)
     if "throughput" in wanted:
         row_shape = {"stages": 1, "pipelines": options.replicas, **common}
         lines += measure_throughput(options.minutes, options.faults, options.seed, **row_shape)
