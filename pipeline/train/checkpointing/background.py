@@ -29,6 +29,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.cluster.cpu_limits import host_memory
+from pipeline.core.cgroups import available_memory
 from pipeline.core.io.atomic_write import describe_write_error, first_line
 from pipeline.errors import UserError
 from pipeline.train.checkpointing import dcp
@@ -66,7 +67,8 @@ def has_memory_for(needed_bytes: int, *, workers: int) -> bool:
     """Return whether each of this host's `workers` processes could allocate as much, if they are all like this one."""
     if not needed_bytes:
         return True
-    free = min(psutil.virtual_memory().available, host_memory() - workers * psutil.Process().memory_info().rss)
+    # Slurm may enforce its limit without a cgroup; only `host_memory` knows that one.
+    free = min(available_memory(), host_memory() - workers * psutil.Process().memory_info().rss)
     return bool(workers * needed_bytes <= MEMORY_SHARE * free)
 
 
