@@ -16,7 +16,6 @@ import json
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from functools import lru_cache
 from itertools import count, islice
 from typing import Any, NamedTuple
 
@@ -39,7 +38,6 @@ STREAM = "shared slots"
 SLOTS = 3  # one is filled, one is served, one's reply is read
 MAX_SLOT_BYTES = 9 << 20  # larger slices, which hold whole parameters, would cost more memory than over TCP
 PAGE_BYTES = 4096
-CACHED_NOTICES = 512  # the same ones recur at every push, and a slice's copy has just flushed the CPU's caches
 
 
 class Notice(NamedTuple):
@@ -56,32 +54,12 @@ class Notice(NamedTuple):
     text: str = ""
 
     def to_payload(self) -> Payload:
-        return _encoded(self)
+        return (torch.frombuffer(bytearray(json.dumps(self).encode()), dtype=torch.uint8),)
 
     @staticmethod
     def of(payload: Payload) -> Notice:
-        return _decoded(bytes(view_of(payload[0])))
-
-
-@lru_cache(CACHED_NOTICES)
-def _encoded(notice: Notice) -> Payload:
-    return (torch.frombuffer(bytearray(json.dumps(notice).encode()), dtype=torch.uint8),)
-
-
-@lru_cache(CACHED_NOTICES)
-def _decoded(data: bytes) -> Notice:
-    handle, slot, nbytes, text = parse_json(data)
-    return Notice(None if handle is None else Handle.parse(handle), int(slot), int(nbytes), str(text))
-
-
-@lru_cache(CACHED_NOTICES)
-def _packed(notice: Notice) -> bytes:
-    return b"".join(pack(notice.to_payload()))
-
-
-@lru_cache(CACHED_NOTICES)
-def _unpacked(frame: bytes) -> Notice:
-    return Notice.of(unpack(torch.frombuffer(bytearray(frame), dtype=torch.uint8)))
+        handle, slot, nbytes, text = parse_json(bytes(view_of(payload[0])))
+        return Notice(None if handle is None else Handle.parse(handle), int(slot), int(nbytes), str(text))
 
 
 class Slots:
@@ -205,7 +183,7 @@ class _SlotConnection:
     def _fill_free_slots(self) -> None:
         for slot, pieces in islice(self._unsent, SLOTS - len(self._unanswered)):
             notice = self._tunnel.requests.write(slot, pieces, self._stream)
-            self._connection.ask(self._header, [[_packed(notice)]], in_background=False)
+            self._connection.ask(self._header, [[b"".join(pack(notice.to_payload()))]], in_background=False)
             self._tunnel.p2p.count_sent(tensor_bytes(pieces))
             self._unanswered.append(slot)
 
@@ -218,8 +196,9 @@ class _SlotConnection:
         self._unanswered.popleft()
         if kind == FrameKind.REFUSED:
             return kind, torch.tensor(list(frame), dtype=torch.uint8)
+        notice = Notice.of(unpack(torch.frombuffer(frame, dtype=torch.uint8)))
         try:
-            return kind, self._tunnel.reply(_unpacked(bytes(frame)))
+            return kind, self._tunnel.reply(notice)
         except SharedMemoryUnavailable as error:  # the retry probes again, and then finds a dead server or falls back
             raise GroupBroken(self._tunnel.peer) from error
 
