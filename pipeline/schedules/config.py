@@ -40,8 +40,9 @@ class ScheduleConfig(TrainingConfig):
     )
     norm_rule: str | None = flag(
         None,
-        "whether --clip-grad-norm and --amp fp16 wait for all stages' gradient norms, or use the other stages' from S "
-        "updates before (default: lagged under asynchronous schedules, unless the resumed run was exact)",
+        "whether --clip-grad-norm and --amp fp16 wait for all stages' gradient norms, or use the other stages' from as "
+        "many updates before as a pipeline has workers (default: lagged under asynchronous schedules, unless the "
+        "resumed run was exact)",
         choices=("exact", "lagged"),
     )
 
