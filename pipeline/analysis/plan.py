@@ -24,13 +24,16 @@ from pipeline.placement import AvailableDevice, Placement
 from pipeline.planning.batch_sizes import proposals_with_batch_sizes
 from pipeline.planning.device_types import kinds_of
 from pipeline.planning.formatting import SimulatedPlan, device_list, left_out, options_of, reason, table, without
+from pipeline.planning.interleaving import interleaved, with_one_stage_per_worker
 from pipeline.planning.problem import Problem, Proposal, Strategy
 from pipeline.planning.search import search
 from pipeline.schedules.config import DEFAULT_MICROBATCHES
 from pipeline.schedules.orders import schedule_of
 from pipeline.settings import Settings
+from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.simulation.perf.prediction import predict_job
+from pipeline.stage.memory_estimate import WorkerMemory
 from pipeline.sync.config import ReplicaConfig
 from pipeline.train.layout_costs import ASYNCHRONOUS_SYNCS, strategy_of
 from pipeline.train.profiling.memory_check import memory_table, num_moments
@@ -65,17 +68,13 @@ def propose(
     links = replace(measured[0], links=tuple(link for profile in measured for link in profile.links))
     pace = partial(link_speed, settings, links)
     problem = build_problem(settings, argv, offers, measured, pace=pace)
-    found = search(problem)
+    simulate = partial(simulate_proposal, settings, problem, pace)
+    found = [each for each in _proposals(settings, problem) if _fits(settings, problem, pace, each)]
     if not found:
         raise UserError(
             "the model does not fit into these devices' memory, with any partition; give a smaller --batch-size"
         )
-    if settings.partition_data == "random" and not _reads_in_order(settings):
-        found += proposals_with_batch_sizes(problem, settings.batch_size)
-        found.sort(key=lambda proposal: -proposal.batches_per_s)
-    plans = rank_proposals(
-        partial(simulate_proposal, settings, problem, pace), found, clock=perf_counter, on_progress=_progress
-    )[:SHOWN]
+    plans = rank_proposals(simulate, found, clock=perf_counter, on_progress=_progress)[:SHOWN]
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         out.write_text(device_list(problem, plans), encoding="utf-8")
@@ -89,6 +88,31 @@ def propose(
         *(argument for argument in kept if argument not in _switches(settings)),
         *chosen,
     ]
+
+
+def _proposals(settings: Settings, problem: Problem) -> list[Proposal]:
+    """Return the plans that are worth simulating, the most promising first."""
+    several = settings.num_stages_per_worker
+    if several > problem.num_blocks:
+        raise UserError(
+            f"--pipeline {settings.pipeline} with {several} stages per worker, but the model has only "
+            f"{problem.num_blocks} blocks; give a smaller --stages-per-worker"
+        )
+    searched = with_one_stage_per_worker(problem, several)
+    found = search(searched)
+    if found and settings.partition_data == "random" and not _reads_in_order(settings):
+        found += proposals_with_batch_sizes(searched, settings.batch_size)
+        found.sort(key=lambda proposal: -proposal.batches_per_s)
+    return [interleaved(problem, proposal, several) for proposal in found]
+
+
+def _fits(settings: Settings, problem: Problem, pace: LinkModel, proposal: Proposal) -> bool:
+    """Whether every worker fits into its device; the search has ensured that for one stage per worker."""
+    if proposal.strategy.stages_per_worker == 1:
+        return True
+    _, _, memories = _job_of(settings, problem, pace, proposal, updates=UPDATES)
+    rows = zip(memories, proposal.assignment, strict=True)
+    return all(memory.total <= problem.kind_of(number).memory_bytes for memory, row in rows for number in row)
 
 
 def _reads_in_order(settings: Settings) -> bool:
@@ -146,8 +170,6 @@ def _strategies(settings: Settings, argv: Sequence[str], measured: set[int], *, 
     sync_is_fixed = chosen or settings.synchroniser != "allreduce"  # --pipeline hetpipe implies its synchroniser
     syncs = [settings.synchroniser] if sync_is_fixed else ["allreduce", "preduce"]
     schedules = [settings.pipeline] if "--pipeline" in given else ["pipedream", "1f1b"]
-    if settings.num_stages_per_worker > 1:
-        raise UserError("plan does not support interleaved schedules; choose another --pipeline")
     if settings.team > 1:
         raise UserError(f"plan does not support teams; plan without --team {settings.team}")
     splits = {settings.batch_size // each for each in measured if each < settings.batch_size}
@@ -210,6 +232,22 @@ def simulate_proposal(
     settings: Settings, problem: Problem, pace: LinkModel, proposal: Proposal, *, updates: int = UPDATES
 ) -> SimulatedPlan:
     """Simulate one proposal with the real schedule, synchroniser and coordinator, and each device's own speed."""
+    job, placement, memories = _job_of(settings, problem, pace, proposal, updates=updates)
+    memory_bytes = tuple(each.total for each in memories)
+    prediction = predict_job(job, placement, memory_bytes=memory_bytes)
+    return SimulatedPlan(
+        proposal=proposal,
+        samples_per_s=prediction.samples_per_s,
+        busy=mean(worker.busy for worker in prediction.workers),
+        memory_bytes=memory_bytes,
+        memory=memory_table(memories),
+    )
+
+
+def _job_of(
+    settings: Settings, problem: Problem, pace: LinkModel, proposal: Proposal, *, updates: int
+) -> tuple[TimedJob, Placement, tuple[WorkerMemory, ...]]:
+    """Return a proposal as a job to simulate, with its layout and the memory of each worker of a pipeline."""
     strategy, assignment = proposal.strategy, proposal.assignment
     settings = replace(_with_strategy(settings, strategy), partition=None, hetero=None, epochs=1, max_steps=updates)
     settings = replace(settings, batch_sizes=proposal.batch_sizes or None)
@@ -226,26 +264,18 @@ def simulate_proposal(
     )
     job = build_job(settings, placement, costs, pace=pace)
     memories = worker_memories(settings, job, costs, placement)
-    memory_bytes = tuple(each.total for each in memories)
-    timed = replace(job, seconds_by_worker=_seconds(problem, proposal))
-    prediction = predict_job(timed, placement, memory_bytes=memory_bytes)
-    return SimulatedPlan(
-        proposal=proposal,
-        samples_per_s=prediction.samples_per_s,
-        busy=mean(worker.busy for worker in prediction.workers),
-        memory_bytes=memory_bytes,
-        memory=memory_table(memories),
-    )
+    return replace(job, seconds_by_worker=_seconds(problem, proposal)), placement, memories
 
 
 def _seconds(problem: Problem, proposal: Proposal) -> dict[tuple[int, int], tuple[Seconds, ...]]:
-    """Return (pipeline, stage) -> micro-batch times on that worker's device, repeated for every stage index."""
-    found = {}
-    for stage, (row, (first, end)) in enumerate(zip(proposal.assignment, stage_ranges(proposal.counts), strict=True)):
-        for pipeline, number in enumerate(row):
-            blocks = problem.kind_of(number).costs[proposal.strategy.microbatches][first:end]
-            found[pipeline, stage] = (stage_seconds(blocks),) * proposal.num_stages
-    return found
+    """Return (pipeline, worker) -> the micro-batch times of every stage on that worker's device."""
+    ranges, parts = stage_ranges(proposal.counts), proposal.strategy.microbatches
+    by_kind = [tuple(stage_seconds(kind.costs[parts][first:end]) for first, end in ranges) for kind in problem.kinds]
+    return {
+        (pipeline, worker): by_kind[problem.devices[number][1]]
+        for worker, row in enumerate(proposal.assignment)
+        for pipeline, number in enumerate(row)
+    }
 
 
 def _progress(done: int, of: int) -> None:

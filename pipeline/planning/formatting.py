@@ -32,7 +32,7 @@ def options_of(proposal: Proposal, *, placement: str) -> list[str]:
     argv = ["--placement", placement, "--pipeline", strategy.schedule, "--sync", strategy.synchroniser]
     argv += ["--batch-size", ",".join(map(str, proposal.batch_sizes))] if proposal.batch_sizes else []
     argv += ["--microbatches", str(strategy.parts)] if strategy.parts else []
-    return argv + (["--partition", ",".join(map(str, proposal.counts))] if proposal.num_stages > 1 else [])
+    return argv + (["--partition", ",".join(map(str, proposal.counts))] if len(proposal.counts) > 1 else [])
 
 
 def without(argv: Sequence[str], names: Sequence[str]) -> list[str]:

@@ -112,6 +112,7 @@ class Problem:
         accumulate: the batches per update.
         stage_bytes_per_s: a limit on every link between two stages, also inside a host.
         activation_compression: of the messages between stages on different hosts.
+        max_workers: of a pipeline; by default as many as there are blocks.
     """
 
     kinds: tuple[DeviceKind, ...]
@@ -126,6 +127,7 @@ class Problem:
     stage_bytes_per_s: float = inf
     activation_compression: str | None = None
     ordered: bool = False  # stages may send over NCCL, whose launch order receives messages ahead of their use
+    max_workers: int | None = None
 
     @property
     def num_blocks(self) -> int:
@@ -155,7 +157,8 @@ class Proposal:
 
     @property
     def num_stages(self) -> int:
-        return len(self.counts)
+        """The rows of the layout; under an interleaved schedule, `counts` has several entries for each."""
+        return len(self.assignment)
 
     @property
     def num_pipelines(self) -> int:

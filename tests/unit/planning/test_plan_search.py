@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import shutil
 from collections.abc import Iterator, Sequence
@@ -26,11 +27,13 @@ from pipeline.models.profile_file import (
     Profile,
     SharedCores,
     TiedSize,
+    read_profile_file,
     save_profile,
 )
 from pipeline.placement import AvailableDevice, load_placement, rcpu, rgpu
 from pipeline.planning.cost_tables import CostTables
 from pipeline.planning.device_types import kinds_of
+from pipeline.planning.interleaving import interleaved, with_one_stage_per_worker
 from pipeline.planning.problem import Assignment, DeviceKind, Problem, Proposal, Strategy
 from pipeline.planning.search import best_partition, search
 from pipeline.schedules.orders import SCHEDULES
@@ -282,6 +285,45 @@ def test_a_zero_bubble_schedule_is_planned(folder: Path, capsys: pytest.CaptureF
     train = ["train_resnet.py", "--batch-size", "32", "--profile", "p.json", "--sync", "allreduce", "--max-steps", "5"]
     assert main(["plan", "-c", "c.yml", "--", *train, "--pipeline", "zb-h1", "--microbatches", "2"]) == 0
     assert "--pipeline zb-h1" in capsys.readouterr().out.splitlines()[-1]
+
+
+def test_an_interleaved_plan_gives_the_faster_worker_more_blocks_in_every_lap() -> None:
+    asked = problem([1.0] * 8, [3.0, 1.0], [Strategy("zb-interleaved", 4, "allreduce", True, stages_per_worker=2)])
+    searched = search(with_one_stage_per_worker(asked, 2))
+    plans = {each.num_stages: interleaved(asked, each, 2) for each in searched}
+    assert plans[1].counts == (4, 4)
+    assert plans[2].counts == {((0,), (1,)): (3, 1, 3, 1), ((1,), (0,)): (1, 3, 1, 3)}[plans[2].assignment]
+    assert {each.num_stages for each in search(with_one_stage_per_worker(asked, 5))} == {1}, "8 blocks, 10 stages"
+
+
+@pytest.mark.parametrize("schedule", ["interleaved", "zb-interleaved"])
+def test_an_interleaved_plan_fits_into_memory_and_is_as_fast_as_its_command_simulates(
+    schedule: str, folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The weights of 1 GB, with gradients and momentum, do not fit into one device."""
+    profile = read_profile_file(folder / "p.json")
+    costs = tuple(replace(each, parameter_bytes=10**9 // len(profile.costs)) for each in profile.costs)
+    save_profile(folder / "p.json", replace(profile, costs=costs))
+    small = [replace(each, forward_s=each.forward_s / 4, backward_s=each.backward_s / 4) for each in costs]
+    save_profile(folder / "micro.json", Profile(replace(profile.conditions, batch=8), tuple(small)))
+    cluster = "nodes: [{host: w0, workers: 2, chief: true, gpus: [GPU, GPU]}]"
+    train = ["train_resnet.py", "--batch-size", "32", "--profile", "p.json", "--pipeline", schedule]
+
+    (folder / "c.yml").write_text(cluster.replace("GPU", "{name: a, memory_gb: 2.5, speed: 1}"))
+    assert main(["plan", "-c", "c.yml", "--", *train]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    command = shlex.split(lines[-1])
+    assert f"2 x 1, {command[-1]}, {schedule}" in lines[1] and len(command[-1].split(",")) == 4
+    options = command[command.index("train_resnet.py") :]
+    assert main(["simulate", "-c", "c.yml", "--profile", "micro.json", "--", *options]) == 0
+    (simulated,) = re.findall(r"samples/s +([\d.]+)", capsys.readouterr().out)
+    assert float(lines[1].split()[1]) == pytest.approx(float(simulated), rel=0.02)
+
+    (folder / "c.yml").write_text(cluster.replace("GPU", "{name: a, memory_gb: 1, speed: 1}"))
+    assert main(["plan", "-c", "c.yml", "--", *train]) == 2
+    assert "does not fit into these devices' memory" in capsys.readouterr().err
+    assert main(["plan", "-c", "c.yml", "--", *train, "--stages-per-worker", "99"]) == 2
+    assert "blocks; give a smaller --stages-per-worker" in capsys.readouterr().err
 
 
 def test_a_schedule_that_has_a_synchroniser_of_its_own_is_kept(
