@@ -186,6 +186,22 @@ def test_frozen_worker_is_dropped_and_rejoins_when_resumed(tmp_path: Path) -> No
 
 
 @thorough
+def test_pipeline_with_lagged_norms_in_flight_rejoins_after_a_freeze_and_after_a_restart(tmp_path: Path) -> None:
+    options = {"stages": 2, "pipelines": 2, "preduce": True, "clip_grad_norm": 0.1, "restarts": 1}
+    with tiny_job(tmp_path, epoch_s=LONG_S, **options) as job:
+        job.wait_for_updates(5, within_s=TIMEOUT_S)
+        assert "norm rule lagged, by 2 updates" in job.text()
+        copies = len(job.entries("took"))
+        job.freeze(0, stage=1)
+        job.wait_until(lambda: "pipeline 0 was declared lost" in job.text(), what="the loss")
+        thawed = job.thaw(0, stage=1)
+        job.wait_for_updates(10, after=job.wait_for("joined", 2, pipeline=0, after=thawed)[-1].time)
+        killed = job.kill(1)
+        job.wait_for_updates(10, after=job.wait_for("joined", 2, pipeline=1, after=killed, within_s=TIMEOUT_S)[-1].time)
+        assert check_state_transfers(job) >= copies + 4
+
+
+@thorough
 def test_job_survives_deaths_during_the_final_average_and_validation(tmp_path: Path) -> None:
     faults = {1: "final", 2: "validation"}
     with tiny_job(tmp_path, epochs=2, epoch_s=1.5, faults=faults, local_sgd=True) as job:
