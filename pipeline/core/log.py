@@ -60,7 +60,8 @@ class Logger:
         threshold = next((each.level for each in configured if each.level), logging.INFO)
         if level < threshold or level <= logger.manager.disable or logger.disabled:
             return
-        path, line, function, _ = logger.findCaller(stacklevel=3)
+        caller = sys._getframe(2)  # `findCaller` counts frames differently before Python 3.11
+        path, line, function = caller.f_code.co_filename, caller.f_lineno, caller.f_code.co_name
         record = logger.makeRecord(logger.name, level, path, line, message, args, None, function, extra)
         if any(each.handlers for each in configured):
             logger.handle(record)
