@@ -25,7 +25,7 @@ dependencies:
       - "pyyaml>=6.0"
       - "pyzmq>=26"
       - "cryptography>=42"
-      - "msgspec>=0.19"
+      - "msgspec>=0.22"
       - "greenlet>=3.0"
       - "psutil>=5.9"
       - "rich>=13.0"
