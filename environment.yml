@@ -34,6 +34,7 @@ dependencies:
       # to test and check
       - "datasets>=3.0"
       - "hypothesis>=6.100"
+      - "markdown-it-py>=2.2"
       - "mypy==2.5.*"
       - "peft>=0.18"
       - "pytest>=8.0"
