@@ -25,6 +25,7 @@ import random
 import select
 import statistics
 import sys
+import tempfile
 import time
 from collections.abc import Sequence
 from multiprocessing.connection import Connection
@@ -35,6 +36,7 @@ import zmq
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+from pipeline.cluster.launcher_client import JOURNAL_VARIABLE
 from pipeline.coordination.groups.events import Form, Ready, Tick
 from pipeline.coordination.groups.policy import Rules
 from pipeline.coordination.groups.scheduler import GroupScheduler
@@ -291,4 +293,6 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with tempfile.TemporaryDirectory() as journal:
+        os.environ[JOURNAL_VARIABLE] = journal  # the coordinator keeps one, as under heturun
+        main()
