@@ -326,6 +326,21 @@ def test_an_interleaved_plan_fits_into_memory_and_is_as_fast_as_its_command_simu
     assert "blocks; give a smaller --stages-per-worker" in capsys.readouterr().err
 
 
+def test_an_interleaved_plan_is_refused_if_only_the_activations_of_1f1b_would_fit(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A micro-batch keeps 1 GB in all. Worker 0 holds at most four micro-batches under 1F1B, but more interleaved."""
+    profile = read_profile_file(folder / "p.json")
+    costs = tuple(replace(each, activation_bytes=8 * 10**9 // len(profile.costs)) for each in profile.costs)
+    save_profile(folder / "p.json", replace(profile, costs=costs))
+    gpus = ", ".join(["{name: a, memory_gb: 0.9, speed: 1}"] * 4)
+    (folder / "c.yml").write_text(f"nodes: [{{host: w0, workers: 4, chief: true, gpus: [{gpus}]}}]")
+    plan = ["plan", "-c", "c.yml", "--", "train_resnet.py", "--batch-size", "32", "--profile", "p.json"]
+    assert main([*plan, "--microbatches", "8", "--pipeline", "1f1b"]) == 0
+    assert main([*plan, "--microbatches", "8", "--pipeline", "interleaved"]) == 2
+    assert "does not fit into these devices' memory" in capsys.readouterr().err
+
+
 def test_a_schedule_that_has_a_synchroniser_of_its_own_is_kept(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
