@@ -276,7 +276,8 @@ def test_an_fp16_overflow_in_the_last_stage_reaches_the_first():
     assert [each.stage.skipped_updates for each in executors] == [1, 1]
 
 
-def test_a_run_compresses_its_training_and_not_its_validation(tmp_path, monkeypatch):
+@pytest.mark.parametrize("pipelines", [1, 2])
+def test_a_run_compresses_its_training_and_not_its_validation(tmp_path, monkeypatch, pipelines):
     monkeypatch.setattr(World, "remote_stages", property(lambda world: frozenset({1 - world.stage})))
     task, found = Task(model=WIDE, criterion=Masked(), train=Points.make(128, 1), val=Points.make(64, 2)), {}
     for compression in (None, "int8"):
@@ -284,7 +285,7 @@ def test_a_run_compresses_its_training_and_not_its_validation(tmp_path, monkeypa
         folder.mkdir()
         options = {"batch_size": 64, "epochs": 1, "learning_rate": 0.0, "partition": "2,2"}
         settings = tiny_settings(folder, activation_compression=compression, **options)
-        train_in_threads(settings, task, pipelines=1, stages=2)
+        train_in_threads(settings, task, pipelines=pipelines, stages=2)
         found[compression] = losses(folder), json.loads((folder / "out" / "summary.json").read_text())["validations"]
     assert found["int8"][0] != found[None][0] and found["int8"][0] == pytest.approx(found[None][0], rel=1e-3)
     assert found["int8"][1] == found[None][1] != []
