@@ -92,18 +92,18 @@ def propose(
 
 def _proposals(settings: Settings, problem: Problem) -> list[Proposal]:
     """Return the plans that are worth simulating, the most promising first."""
-    several = settings.num_stages_per_worker
-    if several > problem.num_blocks:
+    stages_per_worker = settings.num_stages_per_worker
+    if stages_per_worker > problem.num_blocks:
         raise UserError(
-            f"--pipeline {settings.pipeline} with {several} stages per worker, but the model has only "
+            f"--pipeline {settings.pipeline} with {stages_per_worker} stages per worker, but the model has only "
             f"{problem.num_blocks} blocks; give a smaller --stages-per-worker"
         )
-    searched = with_one_stage_per_worker(problem, several)
+    searched = with_one_stage_per_worker(problem, stages_per_worker)
     found = search(searched)
     if found and settings.partition_data == "random" and not _reads_in_order(settings):
         found += proposals_with_batch_sizes(searched, settings.batch_size)
         found.sort(key=lambda proposal: -proposal.batches_per_s)
-    return [interleaved(problem, proposal, several) for proposal in found]
+    return [interleaved(problem, proposal, stages_per_worker) for proposal in found]
 
 
 def _fits(settings: Settings, problem: Problem, pace: LinkModel, proposal: Proposal) -> bool:

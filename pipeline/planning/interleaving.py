@@ -1,7 +1,7 @@
 """Plan for schedules under which a worker holds several stages.
 
     search as for one stage per worker     A: 0 1 2 3    B: 4 5 6 7              chooses the layout and its devices
-    partition again, a lap at a time       A: 0 1    B: 2 3    A: 4 5    B: 6 7
+    partition again, into more stages      A: 0 1    B: 2 3    A: 4 5    B: 6 7
 
 The search's memory bounds are those of one stage per worker, which holds fewer activations. The caller therefore checks
 the resulting plans' memory.

@@ -112,7 +112,7 @@ class Problem:
         accumulate: the batches per update.
         stage_bytes_per_s: a limit on every link between two stages, also inside a host.
         activation_compression: of the messages between stages on different hosts.
-        max_workers: of a pipeline; by default as many as there are blocks.
+        max_workers: the most workers that a pipeline may have; by default the number of blocks.
     """
 
     kinds: tuple[DeviceKind, ...]
@@ -157,7 +157,7 @@ class Proposal:
 
     @property
     def num_stages(self) -> int:
-        """The rows of the layout; under an interleaved schedule, `counts` has several entries for each."""
+        """The workers of a pipeline. Under an interleaved schedule each holds several of the stages in `counts`."""
         return len(self.assignment)
 
     @property
