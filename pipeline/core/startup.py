@@ -1,19 +1,26 @@
-"""Pause the cyclic garbage collector while a script imports its libraries.
-
-Importing torch creates hundreds of thousands of objects that live for ever, and collecting among them takes a sixth of
-a script's start-up time. A script calls `pause_gc` before its heavy imports; parsing its arguments calls `resume_gc`.
-"""
+"""A process's start-up: its imports, and phases such as tracing and profiling, which may outlast --timeout."""
 
 from __future__ import annotations
 
 import gc
+from collections.abc import Iterator
+from contextlib import contextmanager
+from time import perf_counter
+
+from pipeline.core.log import get_logger
+
+logger = get_logger(__name__, rank_zero_only=True)
 
 _PAUSED_THRESHOLD = 1_000_000  # allocations between collections; finite, in case nothing resumes the collector
 _saved_thresholds: list[tuple[int, int, int]] = []
 
 
 def pause_gc() -> None:
-    """Make garbage collections rare until `resume_gc` is called."""
+    """Make garbage collections rare until `resume_gc` is called, which parsing a script's arguments does.
+
+    Importing torch creates hundreds of thousands of objects that live for ever, and collecting among them takes a sixth
+    of a script's start-up time.
+    """
     if not _saved_thresholds:
         _saved_thresholds.append(gc.get_threshold())
         gc.set_threshold(_PAUSED_THRESHOLD)
@@ -24,3 +31,17 @@ def resume_gc() -> None:
     if _saved_thresholds:
         gc.freeze()
         gc.set_threshold(*_saved_thresholds.pop())
+
+
+@contextmanager
+def startup_phase(name: str) -> Iterator[None]:
+    """Log a phase, named as in "tracing the model", when it begins and when it ends."""
+    logger.info(name)
+    started = perf_counter()
+    report_progress()
+    yield
+    logger.debug(f"{name} took {perf_counter() - started:.1f} s")
+
+
+def report_progress() -> None:
+    """Note that this rank has completed a piece of its start-up, such as one layer."""
