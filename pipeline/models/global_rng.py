@@ -43,3 +43,22 @@ def seeded(seed: int) -> Iterator[None]:
             yield
     finally:
         np.random.set_state(numpy_state)
+
+
+@contextmanager
+def kept_torch_generators(device: torch.device) -> Iterator[None]:
+    """Restore torch's generators of the CPU and of `device` after the body."""
+    with torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
+        yield
+
+
+@contextmanager
+def kept_generators(device: torch.device) -> Iterator[None]:
+    """Restore all global generators after the body."""
+    python_state, numpy_state = random.getstate(), np.random.get_state()
+    try:
+        with kept_torch_generators(device):
+            yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)

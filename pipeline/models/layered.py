@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import hashlib
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -24,6 +24,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs
 from pipeline.models.module_copies import private_copy, tensors_of, without_data
+from pipeline.models.probe import scratch
 
 Tensors = tuple[Tensor, ...]
 
@@ -171,21 +172,27 @@ def _build_seeded(model: LayeredModel, index: int, seed: int) -> nn.Module:
         torch.set_rng_state(before)
 
 
-def scratch_blocks(model: LayeredModel) -> Iterator[nn.Module]:
-    """Yield throwaway copies of the blocks one by one, for measurements that must not affect training."""
-    prebuilt = model._outline.prebuilt
+@contextmanager
+def scratch_blocks(model: LayeredModel, device: torch.device) -> Iterator[Iterator[nn.Module]]:
+    """Lend out the blocks one by one on `device`, for measurements that must not affect training.
 
-    def blocks() -> Iterator[nn.Module]:
+    A block may be used until the next one is taken.
+    """
+    prebuilt = model.is_prebuilt
+
+    def blocks() -> Generator[nn.Module, None, None]:
         for index in range(len(model.blocks)):
-            built = _build_seeded(model, index, 0)
-            module = private_copy(built) if prebuilt else built
-            del built
-            if module is None:  # it cannot be copied, so use a fresh instance of the model
-                yield from build_selected(model, range(index, len(model.blocks)), 0).values()
-                return
-            yield module
+            module = _build_seeded(model, index, 0)
+            if prebuilt:  # a copy if possible, since other threads may use the block; its code may reach the original
+                with scratch(next(each for each in (private_copy(module), module) if each is not None), device) as lent:
+                    yield lent
+                del lent
+            else:
+                yield module if device.type == "cpu" else module.to(device)
+            del module  # before the next one is built
 
-    return blocks()
+    with closing(blocks()) as found:
+        yield found
 
 
 def build_whole(model: LayeredModel, seed: int) -> Chain:

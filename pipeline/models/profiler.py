@@ -9,8 +9,7 @@ On a shared machine a core's speed can halve for seconds, which would distort so
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import fields, replace
 from functools import partial
 from itertools import pairwise
@@ -27,6 +26,7 @@ from torch.autograd.graph import get_gradient_edge
 from pipeline.core.activation_compression import MIN_VALUES
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs, pack, to_outputs, unpack, writable
+from pipeline.models.global_rng import kept_generators
 from pipeline.models.layered import LayeredModel, Tensors, scratch_blocks
 from pipeline.models.memory_tracker import LiveBytes, peak_allocated_bytes
 from pipeline.models.profile_file import BlockCost, Conditions, Profile, TiedSize, profile_of, read_profile_file
@@ -35,6 +35,7 @@ from pipeline.models.shared import shared_parameters
 # Upper estimates of activation bytes per unit of a block and element of the input, with observed values.
 KEPT_PER_PIXEL = 1  # ResNet-18: 0.1, DenseNet-100: 0.4
 KEPT_PER_TOKEN = 32  # BERT-base: 3, a narrow one that reads 512 tokens: 16
+CPU = torch.device("cpu")
 MakeStep = Callable[[list[tuple[str, nn.Parameter]]], Callable[[], None]]  # named parameters -> their optimiser step
 
 
@@ -96,10 +97,10 @@ def profile_blocks(
         raise ValueError(f"a profile needs a batch and repeats of at least 1; got {batch} and {repeats}")
     device, costs = torch.device(device), []
     clock = _synchronised_clock(clock, device)
-    with _random_state_kept(device):
+    with kept_generators(device), scratch_blocks(model, device) as blocks:
         tensors = tuple(tensor.to(device) for tensor in model.sample(batch))
-        for index, built in enumerate(scratch_blocks(model)):
-            block, module = model.blocks[index], _AsAStage(model, index, built).to(device).train()
+        for index, built in enumerate(blocks):
+            block, module = model.blocks[index], _AsAStage(model, index, built).train()
             finish = loss if index == len(model.blocks) - 1 else None
             once = partial(_once, module, tensors, clock, autocast, finish)
             memory = partial(_memory, module, tensors, autocast, finish)
@@ -167,10 +168,10 @@ def block_sizes(
 
     Kernels differ between devices in what they save, so a measured profile is more accurate.
     """
-    blocks = scratch_blocks(model)
     try:
         with (
-            _random_state_kept(torch.device("cpu")),
+            kept_generators(CPU),
+            scratch_blocks(model, CPU) as blocks,
             FakeTensorMode(allow_non_fake_inputs=True),  # the targets are real tensors
         ):  # unlike meta tensors, fake ones select the real kernels
             return _sizes_of_blocks(model, blocks, batch, autocast, loss)
@@ -182,8 +183,8 @@ def extrapolated_sizes(model: LayeredModel, *, batch: int, autocast: torch.dtype
     """Measure each block's memory for 2 and 4 real samples, and extend it linearly to `batch`; all times are 0."""
 
     def measured(size: int) -> list[BlockCost]:
-        with _random_state_kept(torch.device("cpu")):
-            return _sizes_of_blocks(model, scratch_blocks(model), size, autocast, None)
+        with kept_generators(CPU), scratch_blocks(model, CPU) as blocks:
+            return _sizes_of_blocks(model, blocks, size, autocast, None)
 
     def extended(two: BlockCost, four: BlockCost) -> BlockCost:
         sizes = {
@@ -341,12 +342,6 @@ def _synchronised_clock(clock: Callable[[], float], device: torch.device) -> Cal
         return clock()
 
     return read
-
-
-@contextmanager
-def _random_state_kept(device: torch.device) -> Iterator[None]:
-    with torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
-        yield
 
 
 def _bytes(tensors: Iterable[Tensor]) -> int:

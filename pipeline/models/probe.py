@@ -1,0 +1,254 @@
+"""Run a model to measure or trace it, and leave no trace in it.
+
+In a `Probe` the model's Parameter objects stay, but none has its own memory. Each is a placeholder on the probe's
+device, or a throwaway copy while it is needed. So the weights cannot be written, and one layer's are on the device at a
+time. Buffers and other tensors are copies, and attributes, closures and gradients are restored at the end.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import cache
+from threading import RLock
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch._subclasses.fake_tensor import unset_fake_temporarily
+from torch.nn.parameter import is_lazy
+from torch.overrides import TorchFunctionMode
+
+from pipeline.errors import UserError
+from pipeline.models.global_rng import kept_generators
+from pipeline.models.snapshot import Reachable, Snapshot
+from pipeline.models.tensor_access import METADATA, function_name, placeholder, set_value, tensors_in
+
+LARGE_BUFFER = 1 << 20  # bytes from which a buffer is treated as a weight
+COPY_BUDGET = 1 << 30  # bytes of copies of tensors outside the model, such as a teacher's; the smallest are copied
+POOL, STD = 65521, 0.02  # the random values that stand-in weights repeat; a prime number of them
+_ONE_AT_A_TIME = RLock()  # workers that are threads share the loss function and what it refers to
+
+
+@dataclass
+class _Original:
+    """What a tensor was before the probe.
+
+    Attributes:
+        value: its memory; None if the probe leaves that in the tensor.
+        device: where its copies are.
+        address, version: of its present copy, to detect writes.
+        aliases: results of its `.data`, which count their writes separately.
+    """
+
+    name: str
+    tensor: Tensor
+    value: Tensor | None
+    device: torch.device
+    is_weight: bool
+    requires_grad: bool
+    grad: Tensor | None
+    hooks: list[dict[int, Any]]
+    address: int = 0
+    version: int = 0
+    aliases: list[Tensor] = field(default_factory=list)
+
+
+class Probe(TorchFunctionMode):
+    """Lends out a model for trial runs; see the module's docstring.
+
+        with Probe(model, device, {"loss": loss}).open() as probe:
+            probe.load(layer.parameters())      these have values until `unload`
+            with probe: ...                     any other weight is loaded when a torch function reads it
+
+    Weights on the meta device get random stand-in values.
+
+    Attributes:
+        reachable, snapshot: the Python state, as it was before.
+        written: the ids of the tensors that were changed in place, as far as `unload` and `reset` have seen.
+    """
+
+    def __init__(self, model: nn.Module, device: torch.device, code: Mapping[str, Any] | None = None) -> None:
+        super().__init__()
+        self.model, self.device, self._code = model, device, code
+        self.written: set[int] = set()
+        self._originals: dict[int, _Original] = {}
+        self._loaded: set[int] = set()
+
+    @contextmanager
+    def open(self) -> Iterator[Probe]:
+        """Take the weights out of the model, and restore everything afterwards."""
+        with _ONE_AT_A_TIME, kept_generators(self.device), ExitStack() as stack:
+            with _plainly():
+                self.reachable = Reachable(self.model, self._code)
+                self.snapshot = Snapshot(self.reachable.holders)
+                self._originals = self._take_stock()
+                stack.callback(self._close)
+            self.reset()
+            yield self
+            self._check_uncopied()
+
+    def _take_stock(self) -> dict[int, _Original]:
+        members = {id(each) for each in (*self.model.parameters(), *self.model.buffers())}
+        found, budget = {}, COPY_BUDGET
+        tensors = [each for each in self.reachable.tensors.values() if not is_lazy(each[1]) and each[1].is_leaf]
+        for name, tensor in sorted(tensors, key=lambda each: each[1].numel()):
+            is_member, value = id(tensor) in members, tensor.data
+            device = self.device if is_member or tensor.is_cuda else tensor.device
+            is_plain = type(value) is Tensor and value.layout is torch.strided and not tensor.is_inference()
+            is_plain &= not (value.is_quantized or value.is_nested or (value.is_meta and not is_member))
+            budget -= value.nbytes if is_plain and not is_member else 0
+            is_copied = is_plain and (is_member or budget >= 0 or device != tensor.device)
+            is_weight = is_plain and is_member and (isinstance(tensor, nn.Parameter) or value.nbytes >= LARGE_BUFFER)
+            found[id(tensor)] = _Original(
+                name, tensor, value if is_copied else None, device, is_weight, tensor.requires_grad, tensor.grad,
+                [dict(each) for each in _hooks_of(tensor)], version=tensor._version if is_plain else -1,
+            )  # fmt: skip
+        return found
+
+    def reset(self) -> None:
+        """Give the model its original state again, with no weight loaded, and without the hooks of its tensors."""
+        self.unload()
+        self.note_writes()
+        with _plainly():
+            self.snapshot.restore()
+            for original in self._originals.values():
+                _clear(original)
+                if original.value is not None and original.is_weight:
+                    self._empty(original)
+                elif original.value is not None:
+                    _put(original, original.value.to(original.device, copy=True))
+
+    def note_writes(self) -> None:
+        """Add the buffers and other small tensors that have changed to `written`."""
+        with _plainly():
+            for key, original in self._originals.items():
+                if original.address and not original.is_weight and original.value is not None:
+                    now = original.tensor.detach()
+                    if _was_written(original) or not _same(now, original.value.to(now.device)):
+                        self.written.add(key)
+
+    def load(self, tensors: Iterable[Tensor]) -> None:
+        """Give these weights a copy of their values."""
+        with _plainly():
+            for key in map(id, tensors):
+                original = self._originals.get(key)
+                if original is not None and original.is_weight and key not in self._loaded:
+                    assert original.value is not None
+                    self._loaded.add(key)
+                    if original.value.is_meta:
+                        _put(original, _stand_in(original, self.device))
+                    else:
+                        _put(original, original.value.to(self.device, copy=True))
+
+    def unload(self) -> None:
+        """Free the loaded weights and their gradients; what was written to them is lost."""
+        with _plainly():
+            while self._loaded:
+                original = self._originals[self._loaded.pop()]
+                if _was_written(original):
+                    self.written.add(id(original.tensor))
+                self._empty(original)
+
+    def _empty(self, original: _Original) -> None:
+        assert original.value is not None
+        original.tensor.grad = None
+        set_value(original.tensor, placeholder(original.value.shape, original.value.dtype, self.device))
+        original.aliases.clear()
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs, name = kwargs or {}, function_name(function)
+        if name in METADATA:
+            return function(*args, **kwargs)
+        needed = [each for each in tensors_in((args, kwargs)) if id(each) in self._originals]
+        if needed:
+            self.load(needed)
+        result = function(*args, **kwargs)
+        if name == "data" and needed and result is not None:
+            self._originals[id(needed[0])].aliases.append(result)
+        return result
+
+    def _check_uncopied(self) -> None:
+        for original in self._originals.values():
+            if original.value is None and original.version not in (-1, _version_of(original)):
+                raise UserError(
+                    f"a trial forward at the start has changed {original.name}, which is outside the model and too "
+                    "large to be copied; change it between the steps, or make it part of the model"
+                )
+
+    def _close(self) -> None:
+        with _plainly():
+            self.snapshot.restore()
+            for original in self._originals.values():
+                tensor = original.tensor
+                _clear(original)
+                if original.value is not None:
+                    set_value(tensor, original.value)
+                tensor.grad = original.grad
+                for hooks, before in zip(_hooks_of(tensor), original.hooks, strict=True):
+                    hooks.update(before)
+        self._originals = {}
+
+
+@contextmanager
+def _plainly() -> Iterator[None]:
+    """Run the probe's own tensor operations unseen by any mode."""
+    with torch._C.DisableTorchFunction(), unset_fake_temporarily():
+        yield
+
+
+def _hooks_of(tensor: Tensor) -> list[dict[int, Any]]:
+    return [{} if hooks is None else hooks for hooks in (tensor._backward_hooks, tensor._post_accumulate_grad_hooks)]
+
+
+def _clear(original: _Original) -> None:
+    tensor = original.tensor
+    tensor.grad = None
+    if tensor.is_leaf and tensor.requires_grad != original.requires_grad:
+        tensor.requires_grad = original.requires_grad
+    for hooks in _hooks_of(tensor):
+        hooks.clear()
+
+
+def _put(original: _Original, value: Tensor) -> None:
+    set_value(original.tensor, value)
+    original.address, original.version = value.data_ptr(), original.tensor._version
+    original.aliases.clear()
+
+
+def _version_of(original: _Original) -> int:
+    return -1 if original.version < 0 else original.tensor._version
+
+
+def _was_written(original: _Original) -> bool:
+    tensor = original.tensor
+    moved = tensor.data_ptr() != original.address
+    return moved or tensor._version != original.version or any(alias._version for alias in original.aliases)
+
+
+def _same(one: Tensor, other: Tensor) -> bool:
+    return one.shape == other.shape and bool(((one == other) | ((one != one) & (other != other))).all())
+
+
+def _stand_in(original: _Original, device: torch.device) -> Tensor:
+    """Return random values for a weight that has none, the same every time, and different for each name."""
+    like = original.tensor
+    if not like.is_floating_point():
+        return torch.zeros(like.shape, dtype=like.dtype, device=device)
+    pool = _pool().roll(sum(original.name.encode()) * 64 + len(original.name)).to(device, like.dtype)
+    values = pool.repeat(-(-like.numel() // POOL))[: like.numel()].view(like.shape)
+    return values if like.dim() > 1 else values + 1  # the scale of a norm must not vanish
+
+
+@cache
+def _pool() -> Tensor:
+    return torch.randn(POOL, generator=torch.Generator().manual_seed(0), device="cpu") * STD
+
+
+@contextmanager
+def scratch(module: nn.Module, device: torch.device) -> Iterator[nn.Module]:
+    """Lend out a whole module, with copies of all its weights on `device`."""
+    with Probe(module, device).open() as probe:
+        probe.load((*module.parameters(), *module.buffers()))
+        yield module

@@ -1,0 +1,266 @@
+"""Find the Python state that a model's forward can change, and restore it.
+
+Besides the attributes of its modules, a forward reaches state through hooks, closures and globals. Objects of installed
+libraries, such as a log writer, are not looked into: they may have threads of their own.
+"""
+
+from __future__ import annotations
+
+import random
+import sys
+import sysconfig
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import cache, partial
+from operator import is_
+from types import CellType, CodeType, FunctionType, MethodType, SimpleNamespace
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+MAX_ITEMS = 10_000  # a longer container is data, such as a vocabulary
+MAX_DEPTH = 6  # references that are followed from a module or a function
+_SCALARS = frozenset({bool, int, float, str, bytes, type(None)})
+_GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
+_MEMBERS = ("_modules", "_parameters", "_buffers")
+_ABSENT = object()
+
+
+class _Variable(NamedTuple):
+    """A global of a Python module, or an attribute of a class."""
+
+    owner: dict[str, Any] | type
+    name: str
+
+
+class Reachable:
+    """The mutable objects that a model and further code refer to.
+
+    Args:
+        code: name -> a function, such as the loss.
+        functions: whether to follow hooks, closures and globals.
+        skip: modules that are not looked into.
+
+    Attributes:
+        holders: name -> a container, a variable, a closure cell or a random generator. A module's attributes have the
+            module's path as their name, and its parameters, buffers and submodules the path with "._buffers" and so on.
+        tensors, modules: id -> (name, object).
+    """
+
+    def __init__(
+        self,
+        model: nn.Module | None,
+        code: Mapping[str, Any] | None = None,
+        *,
+        functions: bool = True,
+        skip: Iterable[nn.Module] = (),
+    ) -> None:
+        self.holders: dict[str, Any] = {}
+        self.tensors: dict[int, tuple[str, Tensor]] = {}
+        self.modules: dict[int, tuple[str, nn.Module]] = {}
+        self._functions = functions
+        self._seen: set[object] = {id(part) for module in skip for part in module.modules()}
+        pending = deque((name, part, 0) for name, part in (() if model is None else model.named_modules()))
+        pending += ((name, value, 0) for name, value in (code or {}).items())
+        while pending:
+            name, value, depth = pending.popleft()
+            key = (id(value.owner), value.name) if type(value) is _Variable else id(value)
+            if key not in self._seen:
+                self._seen.add(key)
+                depth = 0 if isinstance(value, nn.Module) else depth
+                found = [each for each in self._visit(name, value) if type(each[1]) not in _SCALARS]
+                pending += ((*each, depth + 1) for each in (found if depth < MAX_DEPTH else ()))
+
+    def _visit(self, name: str, value: Any) -> Iterator[tuple[str, Any]]:
+        """Record an object, and yield those that it refers to."""
+        if type(value) is _Variable or isinstance(value, (CellType, *_GENERATORS)):
+            self._hold(name, value)
+            yield from () if isinstance(value, _GENERATORS) else ((name, each) for each in _contents(value))
+        elif isinstance(value, dict | list | tuple | set | deque):
+            if len(value) <= MAX_ITEMS:
+                self._hold(name, value)
+                items = value.items() if isinstance(value, dict) else enumerate(value)
+                yield from ((f"{name}[{key!r:.40}]", each) for key, each in items if type(each) not in _SCALARS)
+        elif isinstance(value, Tensor):
+            self.tensors[id(value)] = name, value
+        elif isinstance(value, nn.Module | SimpleNamespace) or (_is_users(type(value)) and hasattr(value, "__dict__")):
+            yield from self._visit_object(name, value)
+        elif self._functions:
+            yield from _referred_by_code(name, value)
+
+    def _visit_object(self, name: str, value: Any) -> Iterator[tuple[str, Any]]:
+        self._hold(name, vars(value))
+        if isinstance(value, nn.Module):
+            self.modules[id(value)] = name, value
+        for key, each in vars(value).items():
+            if key in _MEMBERS and isinstance(value, nn.Module):
+                self._hold(_joined(name, key), each)
+                yield from ((_joined(name, member), held) for member, held in each.items())
+            elif type(each) not in _SCALARS:
+                yield _joined(name, key), each
+        if self._functions and _is_users(type(value)):
+            yield type(value).__name__, type(value)
+
+    def _hold(self, name: str, holder: Any) -> None:
+        if type(holder) is _Variable or isinstance(holder, (dict, list, set, deque, CellType, *_GENERATORS)):
+            while name in self.holders:  # such as a variable, and the list in it
+                name += " "
+            self.holders[name] = holder
+
+
+def _referred_by_code(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+    if isinstance(value, MethodType):
+        yield from ((name, value.__self__), (name, value.__func__))
+    elif isinstance(value, partial):
+        yield from ((name, each) for each in (value.func, *value.args, *value.keywords.values()))
+    elif isinstance(value, FunctionType) and not _is_ours(value.__module__):
+        yield from zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
+        yield from ((name, each) for each in value.__defaults__ or ())
+        if _is_users_file(value.__code__.co_filename):
+            names = dict.fromkeys(_names_in(value.__code__))
+            yield from ((each, _Variable(value.__globals__, each)) for each in names if each in value.__globals__)
+    elif isinstance(value, type):
+        for base in filter(_is_users, value.__mro__):
+            for key, each in vars(base).items():
+                if isinstance(each, FunctionType):
+                    yield from () if key == "__init__" else [(key, each)]
+                elif not key.startswith("__") and not hasattr(each, "__get__"):
+                    yield f"{base.__name__}.{key}", _Variable(base, key)
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        yield from _names_in(constant) if isinstance(constant, CodeType) else ()
+
+
+def _joined(path: str, name: object) -> str:
+    return f"{path}.{name}" if path else str(name)
+
+
+def _is_ours(module: str | None) -> bool:
+    return str(module).partition(".")[0] in ("pipeline", "heturun")
+
+
+def _is_users(kind: type) -> bool:
+    module = str(kind.__module__)
+    if _is_ours(module) or (module != "__main__" and module.partition(".")[0] in sys.stdlib_module_names):
+        return False
+    file = getattr(sys.modules.get(module), "__file__", None)
+    return _is_users_file(file) if file else not module.startswith("torch")
+
+
+@cache
+def _is_users_file(file: str) -> bool:
+    return not file.startswith(sysconfig.get_path("stdlib")) and "-packages" not in file
+
+
+class Snapshot:
+    """The contents of some of a `Reachable`'s holders. Tensors are kept as objects, not by value."""
+
+    def __init__(self, holders: Mapping[str, Any]) -> None:
+        self._saved = {name: (holder, _contents(holder)) for name, holder in holders.items()}
+
+    def changes(self, later: Mapping[str, Any] | None = None) -> dict[str, tuple[str, Any]]:
+        """Return what has changed: its full name -> (the name of its holder, its key in that or None).
+
+        Args:
+            later: the holders that have these names now, if they may have been replaced.
+        """
+        found: dict[str, tuple[str, Any]] = {}
+        for name, (holder, before) in self._saved.items():
+            now = _contents(holder if later is None else later.get(name, holder))
+            if _identical(before, now):
+                continue
+            if isinstance(before, dict) and isinstance(now, dict):
+                path = name.rstrip()
+                path = path.rpartition(".")[0] if path.endswith(_MEMBERS) else path
+                keys = (key for key in {**before, **now} if not _equal(before.get(key, _ABSENT), now.get(key, _ABSENT)))
+                found |= {_joined(path, key): (name, key) for key in keys}
+            elif len(before) != len(now) or not all(map(_equal, before, now)):
+                found[name.rstrip()] = name, None
+        return found
+
+    def restore(self, only: Collection[tuple[str, Any]] | None = None) -> None:
+        """Restore all contents, or `only` these values of `changes`."""
+        if only is None:
+            for holder, before in self._saved.values():
+                if not _identical(before, _contents(holder)):
+                    _fill(holder, before)
+        for name, key in only or ():
+            holder, before = self._saved[name]
+            if key is None:
+                _fill(holder, before)
+            elif key in before:
+                holder[key] = before[key]
+            else:
+                holder.pop(key, None)
+
+
+def _contents(holder: Any) -> Any:
+    """Return a shallow copy of a holder's contents, as a dict or a list."""
+    if isinstance(holder, dict):
+        return dict(holder)
+    if type(holder) is _Variable:
+        namespace = vars(holder.owner) if isinstance(holder.owner, type) else holder.owner
+        return [namespace[holder.name]] if holder.name in namespace else []
+    if isinstance(holder, CellType):
+        return [] if holder == CellType() else [holder.cell_contents]
+    if isinstance(holder, _GENERATORS):
+        return [_GeneratorState(holder)]
+    return list(holder)
+
+
+def _fill(holder: Any, contents: Any) -> None:
+    if isinstance(holder, dict | set):
+        holder.clear()
+        for key in contents:  # not `update`, which a Counter takes for an addition
+            holder.add(key) if isinstance(holder, set) else holder.__setitem__(key, contents[key])
+    elif isinstance(holder, list | deque):
+        holder.clear()
+        holder.extend(contents)
+    elif contents and isinstance(holder, CellType):
+        holder.cell_contents = contents[0]
+    elif contents and isinstance(holder, _GENERATORS):
+        contents[0].restore()
+    elif contents and isinstance(holder.owner, type):
+        setattr(holder.owner, holder.name, contents[0])
+    elif contents:
+        holder.owner[holder.name] = contents[0]
+
+
+def _identical(one: Any, other: Any) -> bool:
+    if len(one) != len(other) or type(one) is not type(other):
+        return False
+    return all(map(is_, one, other)) and (type(one) is list or all(map(is_, one.values(), other.values())))
+
+
+def _equal(one: Any, other: Any) -> bool:
+    """Whether two values are the same for a forward. Mutable containers are compared under their own names."""
+    if one is other or type(one) is not type(other):
+        return one is other
+    if isinstance(one, tuple):
+        return len(one) == len(other) and all(map(_equal, one, other))
+    if isinstance(one, _GeneratorState):
+        return one.text == other.text
+    return one == other if type(one) in _SCALARS else isinstance(one, dict | list | set | deque)
+
+
+class _GeneratorState:
+    """The state of a random generator of torch, NumPy or `random`; `text` compares it."""
+
+    def __init__(self, generator: Any) -> None:
+        if isinstance(generator, np.random.Generator):
+            state = generator.bit_generator.state
+            self.restore = partial(setattr, generator.bit_generator, "state", state)
+        elif isinstance(generator, random.SystemRandom):
+            state, self.restore = None, partial(bool)
+        elif isinstance(generator, random.Random):
+            state = generator.getstate()
+            self.restore = partial(generator.setstate, state)
+        else:
+            state = generator.get_state()
+            self.restore = partial(generator.set_state, state)
+        self.text = repr(state.tolist() if isinstance(state, Tensor) else state)

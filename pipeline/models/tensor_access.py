@@ -1,0 +1,80 @@
+"""What a torch function does with its tensors, and how a tensor object gets other memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+# Functions that a placeholder answers as well as the real tensor.
+METADATA = frozenset(
+    """
+    shape size dim ndim ndimension numel nelement dtype device layout is_cuda is_cpu is_meta is_mps is_xla is_nested
+    is_sparse is_floating_point is_complex element_size get_device __len__ __hash__ __repr__ _version
+    new_zeros new_ones new_full new_empty new_tensor zeros_like ones_like full_like empty_like
+    """.split()  # noqa: SIM905
+)
+FIRST_ARGUMENT_ONLY = frozenset({"to", "type_as", "view_as", "reshape_as", "expand_as"})  # of the others, metadata
+GRAD_FLAGS = frozenset({"requires_grad", "requires_grad_", "is_leaf"})
+_IN_PLACE_OPERATORS = frozenset(
+    f"__{name}__"
+    for name in "setitem iadd isub imul idiv itruediv ifloordiv imod ipow iand ior ixor".split()  # noqa: SIM905
+)
+_SCALARS = (bool, int, float, str, type(None))
+
+
+def function_name(function: Any) -> str:
+    """Return the name of a function, or of the property whose getter or setter it is."""
+    name: str = getattr(function, "__name__", type(function).__name__)
+    return function.__self__.__name__ if name in ("__get__", "__set__") else name
+
+
+def writes_in_place(function: Any) -> bool:
+    """Whether a torch function changes the values of its first tensor."""
+    name = function_name(function)
+    if getattr(function, "__name__", "") == "__set__":
+        return name == "data"
+    return name in _IN_PLACE_OPERATORS or (name.endswith("_") and not name.endswith("__") and name not in GRAD_FLAGS)
+
+
+def leaves(value: Any) -> Iterator[Any]:
+    """Yield the tensors and other objects in nested tuples, lists, dicts and slices, skipping Python scalars."""
+    if isinstance(value, Tensor):
+        yield value
+    elif isinstance(value, tuple | list):
+        for each in value:
+            yield from leaves(each)
+    elif isinstance(value, dict):
+        yield from leaves(list(value.values()))
+    elif isinstance(value, slice):
+        yield from leaves((value.start, value.stop, value.step))
+    elif not isinstance(value, _SCALARS):
+        yield value
+
+
+def tensors_in(value: Any) -> list[Tensor]:
+    """Return the tensors among the `leaves` of a value."""
+    return [each for each in leaves(value) if isinstance(each, Tensor)]
+
+
+def placeholder(shape: Sequence[int], dtype: torch.dtype, device: torch.device | str) -> Tensor:
+    """Return a tensor of this shape that takes no memory; it is NaN, so that a stray use cannot go unnoticed."""
+    value = float("nan") if dtype.is_floating_point or dtype.is_complex else 0
+    return torch.full((), value, dtype=dtype, device=device).expand(shape)
+
+
+def set_value(tensor: Tensor, value: Tensor) -> None:
+    """Make `value` the memory of `tensor`, as `tensor.data = value` does, but also to and from the meta device."""
+    with torch._C.DisableTorchFunction():
+        if tensor.is_meta == value.is_meta:
+            tensor.data = value
+            return
+        hooks, accumulation_hooks = tensor._backward_hooks, tensor._post_accumulate_grad_hooks
+        # Not torch.utils.swap_tensors, which refuses a tensor with a weak reference, as an RNN's weights have.
+        torch._C._swap_tensor_impl(tensor, value.data.requires_grad_(tensor.requires_grad))
+        if hooks is not None:  # assigning them registers them with autograd
+            tensor._backward_hooks = hooks
+        if accumulation_hooks is not None:
+            tensor._post_accumulate_grad_hooks = accumulation_hooks
