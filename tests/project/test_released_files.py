@@ -24,8 +24,11 @@ from pipeline.report.summary import write_reports
 from pipeline.timelines.recording import read_recordings, write_recording
 from pipeline.train.checkpointing import dcp
 from pipeline.train.checkpointing.migrations import restore_settings
+from pipeline.train.stateful import States
 from tests.conftest import ROOT
 from tests.helpers.threaded_jobs import train_in_threads
+from tests.helpers.tiny_task import without_plots
+from tests.releases import user_script
 
 FIXTURES = Path(__file__).parents[1] / "releases"
 SCRIPTS = {"train_bert.py": train_bert, "train_resnet.py": train_resnet}
@@ -40,6 +43,10 @@ def runs_with(pattern):
 
 def read(path):
     return json.loads(path.read_text(encoding="utf-8"))
+
+
+OF_SCRIPTS = [run for run in runs_with("checkpoint") if read(FIXTURES / run / "command.json")[0] in SCRIPTS]
+OF_USERS = [run for run in runs_with("checkpoint") if run not in OF_SCRIPTS]
 
 
 def run_again(run, folder, monkeypatch, *options):
@@ -69,7 +76,7 @@ def run_again(run, folder, monkeypatch, *options):
     return weights | {name: weights[owner] for name, owner in dict(task.model.ties).items()}
 
 
-@pytest.mark.parametrize("run", runs_with("checkpoint"))
+@pytest.mark.parametrize("run", OF_SCRIPTS)
 def test_a_checkpoint_resumes_to_the_result_of_its_release(run, tmp_path, monkeypatch, capsys):
     weights = run_again(run, tmp_path, monkeypatch, "--max-steps", 8)
     output = capsys.readouterr().out
@@ -82,11 +89,25 @@ def test_a_checkpoint_resumes_to_the_result_of_its_release(run, tmp_path, monkey
         torch.testing.assert_close(weights, load_file(FIXTURES / run / "result.safetensors"), rtol=0, atol=1e-5)
 
 
-@pytest.mark.parametrize("run", runs_with("checkpoint"))
+@pytest.mark.parametrize("run", OF_SCRIPTS)
 def test_the_settings_of_a_checkpoint_are_restored(run):
     stored = dcp.read_values(dcp.latest(FIXTURES / run / "checkpoint"))["settings"]
     settings = restore_settings(stored)
     assert (settings.batch_size, settings.max_steps, settings.momentum) == (8, 4, 0.9)
+
+
+@pytest.mark.parametrize("run", OF_USERS)
+def test_a_checkpoint_of_a_user_s_script_resumes_on_one_stage_to_the_result_of_its_release(run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(FIXTURES / run / "checkpoint", "checkpoint")
+    assert read(dcp.latest("checkpoint") / "checkpoint.json")["format"] == 2
+    kind, reports, load_report = read(FIXTURES / run / "command.json")[1], [], States.load_report
+    monkeypatch.setattr(States, "load_report", lambda *given: reports.append(load_report(*given)) or reports[-1])
+    with without_plots():
+        user_script.main(kind, "--max-steps", "8", "--resume", "checkpoint", "--export", "result.safetensors")
+    assert [(set(each.left_out) - {"loop"}, each.reinitialised) for each in reports] == [(set(), ())]
+    expected = load_file(FIXTURES / run / "result.safetensors")
+    torch.testing.assert_close(load_file("result.safetensors"), expected, rtol=0, atol=1e-5)
 
 
 def test_a_checkpoint_of_the_first_release_refuses_another_model(tmp_path, monkeypatch):

@@ -45,6 +45,7 @@ BERT = (
     *f"--dataset synthetic --sequence-length 8 {COMMON}".split(),
 )
 OWN = ("train_resnet.py", *f"--model examples/own.py:net --dataset examples/own.py:spirals {COMMON}".split())
+USER_SCRIPT = "user_script.py"
 SGD = "--optimizer sgd --learning-rate 0.05 --momentum 0.9"
 TWO_STAGES, TWO_REPLICAS = "--placement local_2x1 --partition 1,2", "--placement local_1x2 --pipeline gpipe"
 OUTPUTS = "--out out --metrics metrics.jsonl"
@@ -78,6 +79,10 @@ TRAININGS = {
         "ef_sign_sgd": Run(f"{TWO_REPLICAS} --sync ef_sign_sgd", script=OWN),
         "own_model": Run("--placement local_2x1 --partition 2,3 --pipeline 1f1b", script=OWN),
     },
+    "3f12d12": {
+        "sgd": Run(f"{TWO_STAGES} --pipeline gpipe {SGD}", OUTPUTS),
+        **{kind: Run("--placement local_2x1", script=(USER_SCRIPT, kind)) for kind in ("fit", "loop", "stream")},
+    },
 }
 PROFILED = ("python3", *BERT, "--placement", "local_2x1", "--pipeline", "gpipe")
 COMPARED = "python3 train_resnet.py --placement 1x2 --emulate 1,2 --batch-size 8"
@@ -92,6 +97,7 @@ OTHERS = {
             f"--out compared -- {COMPARED}".split(),
         ),
     },
+    "3f12d12": {"profile": ("profile.json", ["profile", "-w", "2", "--out", "profile.json", "--", *PROFILED])},
 }
 KEPT = ("checkpoint", "result.safetensors", "metrics.jsonl", "out/summary.json", "out/trace.json", "trace")
 
@@ -101,6 +107,7 @@ def check_out(release: str, folder: Path) -> None:
     folder.mkdir()
     archive = subprocess.run(["git", "archive", release], cwd=HERE.parents[1], check=True, stdout=subprocess.PIPE)
     subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
+    shutil.copy(HERE / USER_SCRIPT, folder)
 
 
 def make_environment(checkout: Path, folder: Path) -> Path:
