@@ -12,6 +12,7 @@ from torch import nn
 from pipeline.api.stored_weights import stored_weights
 from pipeline.cluster.rank_info import identify
 from pipeline.core.log import logging_rank
+from pipeline.errors import UserError
 from pipeline.models.replay import cut as replay
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.units import check_is_cuttable
@@ -35,6 +36,8 @@ def cut(
     """
     rank = identify(os.environ, hostname=socket.gethostname()).rank
     check_is_cuttable(model)
+    if loss is not None and (isinstance(loss, type) or not callable(loss)):
+        raise UserError(f"loss is a {type(loss).__name__}; expected a function (model, batch) -> mean loss")
     with logging_rank(rank):
         stored = None if init is None else stored_weights(model, init)
     checks_here = check and rank == 0

@@ -6,8 +6,12 @@ import os
 import sys
 import threading
 import traceback
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from numbers import Number
 from typing import Any, NamedTuple
+
+import numpy as np
+import torch
 
 from pipeline.cli import GivenOptionsParser, only_rank_zero_warns
 from pipeline.core.extra_arguments import ADDED_ARGS, USER_ARGS, arguments_in
@@ -49,6 +53,8 @@ def resolve_options(keywords: Mapping[str, Any], argv: Sequence[str] | None = No
     """
     if isinstance(argv, str):
         raise UserError(f"argv={argv!r}: expected a list of words, as in argv={argv.split()}")
+    if argv is not None and (isinstance(argv, Mapping | bytes) or not isinstance(argv, Iterable)):
+        raise UserError(f"argv={_shown(argv)}: expected a list of words, as in argv=['--epochs', '3']")
     with only_rank_zero_warns():
         parser = GivenOptionsParser()
         by_keyword = parser.given([word for name, value in keywords.items() for word in _as_words(name, value)])
@@ -84,16 +90,44 @@ def _overridden(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[st
 def _as_words(name: str, value: Any) -> list[str]:
     """Return the flag that a keyword argument stands for, so that both are converted and checked alike."""
     flag = _flag_named(name)
+    value = _plain(value)
     takes_no_value = flag.convert is None or flag.const is not None
     if value is None or (takes_no_value and value is False):
         return []
     if takes_no_value and value is True:
         return [option(name)]
-    if flag.convert is None:
-        raise UserError(f"{name}={value!r}: expected True or False")
-    values = value if isinstance(value, tuple | list) else [value]
-    texts = [os.fspath(each) if isinstance(each, os.PathLike) else str(each) for each in values]
+    takes_list = name == "batch_size" or "," in (flag.metavar or "")
+    values = [_plain(each) for each in value] if takes_list and isinstance(value, tuple | list) else [value]
+    kinds, expected = _accepted(flag, takes_list=takes_list)
+    if not values or any(isinstance(each, bool) or not isinstance(each, kinds) for each in values):
+        raise UserError(f"{name}={_shown(value)}: expected {expected}; --help describes {option(name)}")
+    texts = [os.fsdecode(each) if isinstance(each, os.PathLike) else str(each) for each in values]
     return [f"{option(name)}={','.join(texts)}"]
+
+
+def _accepted(flag: Flag, *, takes_list: bool) -> tuple[tuple[type, ...], str]:
+    """Return the types of an option's values, and their description. A string is read as on the command line."""
+    if flag.convert is None:
+        return (), "True or False"
+    if takes_list:
+        return (str, Number), "a number or a list of numbers"
+    if flag.metavar in ("FILE", "DIR"):
+        return (str, os.PathLike), "a path" if flag.const is None else "a path, True or False"
+    if flag.field == "name":
+        return (str, os.PathLike, Number), "a string"
+    if flag.convert is str or flag.choices:
+        return (str, os.PathLike, torch.device), "a string"
+    return (str, Number), "a number"
+
+
+def _plain(value: Any) -> Any:
+    """Return a scalar of NumPy or torch as a Python value."""
+    is_scalar = isinstance(value, torch.Tensor | np.ndarray | np.bool_) and value.ndim == 0
+    return value.item() if is_scalar else value
+
+
+def _shown(value: Any) -> str:
+    return f"{' '.join(repr(value).split()):.80}"
 
 
 def _flag_named(name: str) -> Flag:
