@@ -7,50 +7,82 @@ anything else    one safetensors file that `load_state_dict` takes strictly; als
 
 from __future__ import annotations
 
-import copy
 import os
 import secrets
 import shutil
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
+from pipeline.api.export_configs import configs_of, one_line, tolerate_bad_configs
+from pipeline.api.export_files import is_exported_file, replace_export
 from pipeline.api.final_weights import like, values_by_id
 from pipeline.core.io.atomic_write import atomic_replace, describe_write_error, fsync_directory
+from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel, owner_of
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.units import copy_modules
 from pipeline.train.checkpointing.export_metadata import METADATA, transformers_config, write_config
 
+logger = get_logger(__name__)
+
 WEIGHTS_FILE = "model.safetensors"
-_WEIGHT_FILES = (WEIGHTS_FILE, f"{WEIGHTS_FILE}.index.json", "model-?????-of-?????.safetensors")
 
 
-def export_model(model: nn.Module | LayeredModel, weights: Mapping[str, Tensor], path: str | os.PathLike[str]) -> Path:
+def export_model(
+    model: nn.Module | LayeredModel,
+    weights: Mapping[str, Tensor],
+    path: str | os.PathLike[str],
+    *,
+    init: str | None = None,
+) -> Path:
     """Write `model` with these weights in place of its own; return the file or directory that was written.
+
+    Args:
+        init: where the initial weights came from. An adapter that is exported there leaves them in place.
 
     Raises:
         UserError: the weights are not finite, or the path cannot be written.
     """
+    if not isinstance(path, str | os.PathLike):
+        raise UserError(f"export was given a {type(path).__name__}; expected a path")
     target = Path(path).expanduser()
     source = model.recipe.template if isinstance(model, CutModel) else model
     if isinstance(source, LayeredModel):
         tied = {name: weights[owner_of(source, name)] for name in source.ties}
-        written = _write_file(_finite({**weights, **tied}), target)
+        written = _write_state(_finite({**weights, **tied}), target)
         write_config(transformers_config(source), written)
         return written
     values = values_by_id(source, weights)
-    trained = copy_modules(source, lambda tensor: like(tensor, values[id(tensor)]) if id(tensor) in values else tensor)
+    trained = copy_modules(
+        source, lambda tensor: like(tensor, values[id(tensor)]) if id(tensor) in values else tensor, configs_of(source)
+    )
     _finite(dict(trained.named_parameters()))
     if not hasattr(trained, "save_pretrained") or target.suffix == ".safetensors":
-        return _write_file(trained.state_dict(), target)
-    if "config" in vars(trained):  # saving changes it
-        trained.config = copy.deepcopy(trained.config)
-    return _write_directory(trained.save_pretrained, target)  # type: ignore[arg-type]
+        return _write_state(trained.state_dict(), target)
+    return _write_directory(partial(_save_pretrained, trained, target), target, init)
+
+
+def _save_pretrained(model: nn.Module, target: Path, directory: Path) -> None:
+    """Call the model's `save_pretrained`; if that fails for any reason but the disk, save its state dict instead."""
+    try:
+        tolerate_bad_configs(model)
+        model.save_pretrained(str(directory))  # type: ignore[operator]
+    except (OSError, SafetensorError):
+        raise
+    except Exception as error:
+        shutil.rmtree(directory)
+        directory.mkdir()
+        _write_file(model.state_dict(), directory / WEIGHTS_FILE)
+        logger.warning(
+            f"warning: save_pretrained failed ({one_line(error)}); {target / WEIGHTS_FILE} has the weights alone, "
+            "for load_state_dict"
+        )
 
 
 def _finite(weights: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
@@ -62,8 +94,13 @@ def _finite(weights: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
     return weights
 
 
+def _write_state(state: Mapping[str, Tensor], target: Path) -> Path:
+    if not target.is_dir():
+        return _write_file(state, target)
+    return _write_directory(lambda directory: _write_file(state, directory / WEIGHTS_FILE), target) / WEIGHTS_FILE
+
+
 def _write_file(state: Mapping[str, Tensor], target: Path) -> Path:
-    target = target / WEIGHTS_FILE if target.is_dir() else target
     tensors, seen = {}, set()
     for name, value in state.items():
         if not isinstance(value, Tensor):
@@ -77,9 +114,9 @@ def _write_file(state: Mapping[str, Tensor], target: Path) -> Path:
     return target
 
 
-def _write_directory(save: Callable[[str], object], target: Path) -> Path:
-    """Save into a temporary directory and rename it. An existing directory keeps its other files."""
-    if target.exists() and not target.is_dir():
+def _write_directory(save: Callable[[Path], object], target: Path, init: str | None = None) -> Path:
+    """Save into a temporary directory and rename it. An earlier export is replaced, and other files are kept."""
+    if target.exists() and not target.is_dir() and not is_exported_file(target):
         raise UserError(
             f"export to {target}: that is a file, and this model is saved as a directory; give another path"
         )
@@ -87,13 +124,14 @@ def _write_directory(save: Callable[[str], object], target: Path) -> Path:
     unfinished = (target if exists else target.parent) / f".{target.name}.tmp-{secrets.token_hex(8)}"
     try:
         unfinished.mkdir(parents=True)
-        save(str(unfinished))
+        save(unfinished)
         for file in filter(Path.is_file, unfinished.rglob("*")):
             with open(file, "rb") as opened:
                 os.fsync(opened.fileno())
         if exists:
-            _move_into(unfinished, target)
+            replace_export(unfinished, target, init=init)
         else:
+            target.unlink(missing_ok=True)
             unfinished.rename(target)
         fsync_directory(unfinished.parent)
     except (OSError, SafetensorError) as error:
@@ -101,16 +139,3 @@ def _write_directory(save: Callable[[str], object], target: Path) -> Path:
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)
     return target
-
-
-def _move_into(source: Path, target: Path) -> None:
-    """Replace each file atomically, and remove the shards of an earlier model, which a loader might prefer."""
-    new = {file.relative_to(source) for file in source.rglob("*") if file.is_file()}
-    replaces_model = any(name.match(pattern) for name in new for pattern in _WEIGHT_FILES)
-    for name in sorted(new):
-        (target / name).parent.mkdir(parents=True, exist_ok=True)
-        (source / name).replace(target / name)
-    for pattern in _WEIGHT_FILES if replaces_model else ():
-        for file in list(target.glob(pattern)):
-            if file.relative_to(target) not in new:
-                file.unlink()

@@ -49,13 +49,13 @@ class Result:
         """Write the final weights atomically on the main rank, and return where. Other ranks return None at once.
 
         A transformers model becomes a `save_pretrained` directory, a peft model its adapter, and any other model a
-        safetensors file.
+        safetensors file. The files of an earlier export at that path are replaced, and no others.
 
         Raises:
             UserError: the path cannot be written, or the weights are NaN.
         """
         if self.weights is None:
             return None
-        written = export_model(self._model, self.weights, path)
+        written = export_model(self._model, self.weights, path, init=self.settings.init)
         logger.info("exported %s on %s", written, os.environ.get("HETURUN_HOST") or socket.gethostname())
         return written

@@ -1,0 +1,99 @@
+"""Replace an earlier export in a directory, whose leftovers a loader might prefer, and keep all other files."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from safetensors import SafetensorError, safe_open
+
+from pipeline.core.log import get_logger
+
+logger = get_logger(__name__)
+
+_SHARDED = r"(-\d{5}-of-\d{5})?\.(safetensors|bin)(\.index\.json)?"
+_MODEL_WEIGHTS = re.compile(rf"(?!model\.bin)(model|pytorch_model|diffusion_pytorch_model){_SHARDED}")
+_ADAPTER_FILES = re.compile(rf"adapter_config\.json|adapter_model{_SHARDED}")
+_CONFIG, _CARD = "config.json", "README.md"
+
+
+def is_exported_file(path: Path) -> bool:
+    """Return whether a path is a safetensors file."""
+    try:
+        with safe_open(path, "pt"):
+            return True
+    except (OSError, SafetensorError):
+        return False
+
+
+def replace_export(source: Path, target: Path, *, init: str | None = None) -> None:
+    """Move each file of `source` into `target` atomically, and then remove what is left of an earlier export.
+
+    A model stays if it is the base of the new adapter: named in its config, or by `init`.
+    """
+    bases = _read_json(source / "adapter_config.json").get("base_model_name_or_path"), init
+    is_base = (source / "adapter_config.json").exists() and any(_is_same(base, target) for base in bases)
+    earlier = _adapter_files(target) | (set() if is_base else _model_files(target))
+    new = {file.relative_to(source) for file in source.rglob("*") if file.is_file()}
+    if (target / _CARD).exists() and Path(_CARD) not in earlier:
+        new.discard(Path(_CARD))
+    if Path(_CONFIG) in new and (target / _CONFIG).exists() and not _is_model_config(target / _CONFIG):
+        _set_aside(target / _CONFIG)
+    for name in sorted(new):
+        (target / name).parent.mkdir(parents=True, exist_ok=True)
+        (source / name).replace(target / name)
+    for name in earlier - new:
+        (target / name).unlink()
+
+
+def _model_files(directory: Path) -> set[Path]:
+    """Return the names of a model's weights and of the configs that were saved with them."""
+    names = _matching(directory, _MODEL_WEIGHTS)
+    if names and _is_model_config(directory / _CONFIG):
+        names |= _matching(directory, re.compile(r"(generation_)?config\.json"))
+    return names
+
+
+def _adapter_files(directory: Path) -> set[Path]:
+    names = _matching(directory, _ADAPTER_FILES)
+    return names | {Path(_CARD)} if names and _is_blank_card(directory / _CARD) else names
+
+
+def _matching(directory: Path, pattern: re.Pattern[str]) -> set[Path]:
+    return {Path(file.name) for file in directory.iterdir() if pattern.fullmatch(file.name) and file.is_file()}
+
+
+def _is_model_config(path: Path) -> bool:
+    return bool(_read_json(path).keys() & {"model_type", "architectures", "_class_name"})
+
+
+def _is_blank_card(path: Path) -> bool:
+    """Return whether a file is the model card that peft writes, with no text of the user's."""
+    with suppress(OSError, ValueError, ImportError):
+        from huggingface_hub import ModelCard, ModelCardData
+
+        text, _, versions = path.read_text(encoding="utf-8").split("---\n", 2)[-1].partition("### Framework versions")
+        is_blank = text.split() == ModelCard.from_template(ModelCardData()).text.split()
+        return is_blank and re.fullmatch(r"(\s*- PEFT \S+)+\s*", versions) is not None
+    return False
+
+
+def _is_same(given: object, directory: Path) -> bool:
+    return isinstance(given, str) and given != "" and Path(given).expanduser().resolve() == directory.resolve()
+
+
+def _read_json(path: Path) -> dict[str, Any]:
+    with suppress(OSError, ValueError):
+        if isinstance(values := json.loads(path.read_bytes()), dict):
+            return values
+    return {}
+
+
+def _set_aside(path: Path) -> None:
+    names = (path.with_name(f"{path.name}.{number}") for number in count(1))
+    kept = path.rename(next(name for name in names if not name.exists()))
+    logger.warning(f"warning: {path} was not a model's config, and the export needs that name; it is now {kept}")
