@@ -91,13 +91,14 @@ FIT_DEFAULTS: Mapping[str, Any] = {
     "lr_schedule": "constant",
     "epochs": 1,
     "batch_size": 8,
+    "every_sample": True,
     "device": "auto",
 }
 
 
 def fit_settings(given: Mapping[str, Any]) -> Settings:
     """Return the settings of `heturun.fit` with these options; AdamW has torch's defaults, and nothing else decays."""
-    values = {**FIT_DEFAULTS, **given}
+    values = {**FIT_DEFAULTS, "steps_set_length": "max_steps" in given and "epochs" not in given, **given}
     is_adamw = values["optimizer"] in ("adamw", "muon")
     of_optimizer: dict[str, Any] = {"weight_decay": 0.01, "adam_eps": 1e-8} if is_adamw else {"weight_decay": 0.0}
     return Settings(task=FIT, **{**of_optimizer, **values})

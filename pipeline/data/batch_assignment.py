@@ -74,6 +74,15 @@ class BatchAssignment:
         """Return the zero-based number of the update that a micro-batch contributes to."""
         return self.segments.update(self.batch_index(microbatch // self.plan.microbatches))
 
+    def is_empty(self, microbatch: int) -> bool:
+        """Return whether a short batch has no sample left for this micro-batch."""
+        k, part = divmod(microbatch, self.plan.microbatches)
+        return part > 0 and not self.plan.microbatch_length(self.batch_index(k) * self.plan.microbatches + part)
+
+    def copies(self, microbatch: int) -> int:
+        """Return how many pipelines train this micro-batch's samples."""
+        return self.plan.copies(self.batch_index(microbatch // self.plan.microbatches))
+
     def length(self, k: int) -> int:
         """Return the number of this pipeline's samples in batch `k`."""
         return self.plan.batch_length(self.batch_index(k))

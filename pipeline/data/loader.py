@@ -26,6 +26,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, default_collate, get_worker_info
 from torch.utils.data._utils import signal_handling
 
+from pipeline.data.sampler import EMPTY_KEY
 from pipeline.errors import UserError
 from pipeline.models.criterion import Criterion
 from pipeline.transport.protocol import Tensors
@@ -90,7 +91,8 @@ class MicrobatchFeed:
 
     Iterating yields `(microbatch, tensors)`, each tensor (samples, ...), from `start_microbatch` up to
     `stop_microbatch` (None: the sampler's end, if any). Iterating again starts over with the same workers. The result
-    depends only on the data set and the sampler; global random state is not touched.
+    depends only on the data set and the sampler; global random state is not touched. An empty micro-batch has no
+    tensors.
 
     If `device` is a GPU and the samples are `DeviceNormalisable`, they are moved there as uint8 and normalised there.
     Otherwise the tensors are on the CPU.
@@ -130,7 +132,7 @@ class MicrobatchFeed:
             if isinstance(loaded, _ReadError):
                 self.close()  # the traceback keeps this feed alive, and with it the workers
                 raise UserError(loaded.message)
-            yield microbatch, loaded if self._normalise is None else (self._normalise(loaded[0]),)
+            yield microbatch, loaded if self._normalise is None or not loaded else (self._normalise(loaded[0]),)
 
     def _fetch(self) -> Iterator[Batch | _ReadError]:
         if self._workers == 0 and not self._pin_memory:  # a DataLoader would do the same ten times more slowly
@@ -251,7 +253,7 @@ class _BatchReader:
 
     def __getitems__(self, keys: list[tuple[int, int]]) -> Batch | _ReadError:
         try:
-            return self._read(keys)
+            return () if keys == [EMPTY_KEY] else self._read(keys)
         except UserError as error:
             return _ReadError(str(error))
         finally:
@@ -373,6 +375,10 @@ class TargetSupply:
     The loss is a sum over micro-batches divided by the update's total of samples or masked tokens, so all targets of an
     update are fetched with the first. `shared` averages the normalisers over pipelines, whose batches may hold
     different totals.
+
+    Args:
+        shares: whether the update that ends with this micro-batch needs `shared`.
+        copies: micro-batch -> the number of pipelines that train its samples, which together count once.
     """
 
     def __init__(
@@ -383,23 +389,36 @@ class TargetSupply:
         ends_update: Callable[[int], bool],
         device: torch.device,
         shared: Callable[[Tensors], Tensors] | None = None,
+        shares: Callable[[int], bool] = lambda microbatch: True,
+        copies: Callable[[int], int] = lambda microbatch: 1,
     ) -> None:
         self._feed, self._criterion = feed, criterion
         self._ends_update, self._device = ends_update, device
-        self._shared = shared
+        self._shared, self._shares, self._copies = shared, shares, copies
         self._ready: dict[int, Tensors] = {}
         self._counts: Tensors = ()
 
     def __call__(self, microbatch: int) -> tuple[Tensors, Tensors]:
         if microbatch not in self._ready:
             self._fetch_update()
-        return self._ready.pop(microbatch), self._counts
+        return self._ready.pop(microbatch), _scaled(self._counts, self._copies(microbatch))
 
     def _fetch_update(self) -> None:
         for number, tensors in self._feed:
             self._ready[number] = tuple(tensor.to(self._device, non_blocking=True) for tensor in tensors)
             if self._ends_update(number):
                 break
-        columns = zip(*self._ready.values(), strict=True)
-        counts = self._criterion.count(tuple(torch.cat(column) for column in columns))
-        self._counts = self._shared(counts) if self._shared is not None else counts
+        by_copies: dict[int, list[Tensors]] = {}
+        for number, tensors in self._ready.items():
+            if tensors:
+                by_copies.setdefault(self._copies(number), []).append(tensors)
+        parts = [
+            _scaled(self._criterion.count(tuple(map(torch.cat, zip(*targets, strict=True)))), 1 / copies)
+            for copies, targets in by_copies.items()
+        ]
+        counts = parts[0] if len(parts) == 1 else tuple(map(torch.add, *parts))  # only the last batch has copies
+        self._counts = self._shared(counts) if self._shared is not None and self._shares(max(self._ready)) else counts
+
+
+def _scaled(counts: Tensors, factor: float) -> Tensors:
+    return counts if factor == 1 else tuple(count * factor for count in counts)

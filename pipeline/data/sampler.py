@@ -9,6 +9,10 @@ The last slice may be short, but is equally short on all pipelines, so all make 
 1 samples of an epoch are dropped, different ones each time (P * M - 1 if the rest is too short for M micro-batches, P *
 2 M - 1 if each needs two samples).
 
+With `every_sample`, as in `heturun.fit`, the last slice is trained whole. Shares then differ by one sample, and
+micro-batches for which none is left are empty. If the slice cannot give every pipeline a sample, several train copies
+of the same share, so that all still make the update.
+
 With a batch size per pipeline, slice k has their sum, and the last slice is divided in proportion to them.
 """
 
@@ -16,7 +20,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields
 from functools import cached_property, lru_cache
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -26,6 +30,7 @@ from pipeline.data.epochs import START_OF_DATA, DataPosition
 from pipeline.errors import UserError
 
 ENDLESS = 10**12  # the size of a stream that has no length
+EMPTY_KEY = (-1, -1)  # the only key of an empty micro-batch; a list without keys ends the data
 
 
 class EpochOrder(Protocol):
@@ -67,7 +72,7 @@ def _apportion(samples: int, sizes: tuple[int, ...], least: int) -> list[int]:
     """Divide at most `sum(sizes)` samples: `least` for each pipeline, and the rest in proportion to what it has left.
 
     >>> _apportion(39, (64, 64, 16), 4)
-    [17, 16, 6]
+    [16, 16, 7]
     """
     rest, capacity = samples - least * len(sizes), sum(sizes) - least * len(sizes)
     shares = [divmod(rest * (size - least), capacity) for size in sizes]
@@ -76,10 +81,24 @@ def _apportion(samples: int, sizes: tuple[int, ...], least: int) -> list[int]:
     return [least + whole + (pipeline in longer) for pipeline, (whole, _) in enumerate(shares)]
 
 
+def _even_part(samples: int, parts: int, part: int) -> tuple[int, int]:
+    """Return the start and the size of a part, as torch.tensor_split divides."""
+    size, longer = divmod(samples, parts)
+    return part * size + min(part, longer), size + (part < longer)
+
+
 def _slice(order: Tensor, batch: int, batch_size: int, pipelines: int, pipeline: int) -> Tensor:
     start = batch * batch_size * pipelines
     length = min(batch_size, (len(order) - start) // pipelines)
     return order[start + pipeline * length : start + (pipeline + 1) * length]
+
+
+class _Share(NamedTuple):
+    """A pipeline's samples in a batch: their range in the epoch's order, and how many pipelines train them."""
+
+    start: int
+    length: int
+    copies: int = 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,6 +113,7 @@ class TrainSampler:
         begun: where a resumed run starts, perhaps with another number of pipelines. The rest of that epoch is split
             again, into batches from `first_batch` on, numbered so that the epoch ends where it normally does.
         order: replaces the random `epoch_order`.
+        every_sample: train the last batch of an epoch whole, unless it has fewer than `least` samples.
 
     Raises:
         UserError: too few samples for one batch per pipeline, or a batch too small for its micro-batches.
@@ -110,6 +130,7 @@ class TrainSampler:
     begun: DataPosition = START_OF_DATA
     order: EpochOrder | None = None
     batch_sizes: tuple[int, ...] | None = None
+    every_sample: bool = False
 
     def __post_init__(self) -> None:
         _check_positive(batch_size=self.batch_size, microbatches=self.microbatches)
@@ -142,13 +163,13 @@ class TrainSampler:
 
     @property
     def shortest(self) -> int:
-        """The size of the smallest micro-batch."""
+        """The size of the smallest micro-batch; 0 if one is empty."""
         return min(self._lengths((self.batches_per_epoch - 1) * self._global_batch)) // self.microbatches
 
     @property
     def left_out(self) -> str:
         """A note on the samples dropped from each epoch because their micro-batch would be too small, or ""."""
-        if self.batch_sizes:
+        if self.batch_sizes or self.every_sample:
             count = max(0, self.size - self.batches_per_epoch * self._global_batch)
         else:
             count = (self.size // self.pipelines - self.samples_per_epoch) * self.pipelines
@@ -165,6 +186,8 @@ class TrainSampler:
 
     def _batches(self, samples: int) -> int:
         """Return the number of batches that `samples` samples fill."""
+        if self.every_sample and not self.drop_last:
+            return _count_batches(samples, self._global_batch, 1, self.least)
         least = 0 if self.drop_last else self.microbatches * self.least
         return _count_batches(samples, self._global_batch, self.pipelines, least)
 
@@ -172,7 +195,8 @@ class TrainSampler:
     def samples_per_epoch(self) -> int:
         """The number of samples that this pipeline reads in an epoch."""
         last = self.batches_per_epoch - 1
-        return last * self._length(0) + self._length(last * self._global_batch)
+        full, short = (self._share(before, self.pipeline).length for before in (0, last * self._global_batch))
+        return last * full + short
 
     @property
     def count(self) -> None:
@@ -202,45 +226,61 @@ class TrainSampler:
 
     def batch_length(self, batch: int) -> int:
         """Return the size of this pipeline's batch, which may be smaller at the end of an epoch."""
-        return self._length(self._before(batch))
+        return self._span(batch).length
+
+    def copies(self, batch: int) -> int:
+        """Return how many pipelines train the samples that this one has in `batch`."""
+        return self._span(batch).copies
 
     def joint_length(self, batch: int) -> int:
         """Return the samples of all pipelines that have a batch of this number."""
-        return sum(self._lengths(self._before(batch)))
+        before = self._before(batch)
+        return min(self.size - before, sum(self._lengths(before)))
 
-    def _length(self, before: int) -> int:
-        if self.batch_sizes:
-            return self._lengths(before)[self.pipeline]
-        return min(self.batch_size, (self.size - before) // self.pipelines)
+    def is_unequal(self, batch: int) -> bool:
+        """Whether `every_sample` gives the pipelines different shares of `batch`."""
+        before = self._before(batch)
+        if not self.every_sample or self.size - before >= self._global_batch:
+            return False
+        return len({self._share(before, pipeline)[1:] for pipeline in range(self.pipelines)}) > 1
+
+    @property
+    def has_unequal_batch(self) -> bool:
+        """Whether that holds for the last batch of the first epoch, which may be resumed, or of the later ones."""
+        return any(self.is_unequal((self.begun.epoch + n) * self.batches_per_epoch - 1) for n in (1, 2))
 
     def _lengths(self, before: int) -> list[int]:
         """Return the size of each pipeline's batch, after `before` samples of the epoch."""
-        if not self.batch_sizes:
-            return [self._length(before)] * self.pipelines
-        return _apportion(min(self._global_batch, self.size - before), self.batch_sizes, self.microbatches * self.least)
+        return [self._share(before, pipeline).length for pipeline in range(self.pipelines)]
 
-    def _unequal_span(self, before: int, pipeline: int) -> tuple[int, int]:
-        lengths = self._lengths(before)
-        return before + sum(lengths[:pipeline]), lengths[pipeline]
+    def _share(self, before: int, pipeline: int, *, keep_tail: bool = False) -> _Share:
+        """Return a pipeline's share of the batch that follows `before` samples of the epoch."""
+        samples, enough = min(self._global_batch, self.size - before), self.microbatches * self.least
+        if self.batch_sizes and samples >= enough * self.pipelines:
+            lengths = _apportion(samples, self.batch_sizes, enough)
+            return _Share(before + sum(lengths[:pipeline]), lengths[pipeline])
+        shares = self.pipelines
+        if self.every_sample:
+            shares = max(1, min(shares, samples // self.least))
+        elif not keep_tail:
+            samples -= samples % shares
+        start, length = _even_part(samples, shares, pipeline % shares)
+        return _Share(before + start, length, len(range(pipeline % shares, self.pipelines, shares)))
 
     def indices(self, batch: int) -> list[int]:
         """Return the indices of this pipeline's samples in `batch`."""
-        start, length = self._span(batch)
+        start, length, _ = self._span(batch)
         if self.order is sequential_order:  # a stream may be too long for a tensor of its indices
             return list(range(start, start + length))
         order = (self.order or epoch_order)(self.size, epoch=self.epoch(batch), seed=self.seed)
         chosen: list[int] = order[start : start + length].tolist()
         return chosen
 
-    def _span(self, batch: int) -> tuple[int, int]:
-        """Return the start in the epoch's order and the number of this pipeline's samples in `batch`."""
-        if self.batch_sizes:
-            return self._unequal_span(self._before(batch), self.pipeline)
-        length = self.batch_length(batch)
-        return self._before(batch) + self.pipeline * length, length
+    def _span(self, batch: int) -> _Share:
+        return self._share(self._before(batch), self.pipeline)
 
     def microbatch_indices(self, batch: int, part: int) -> list[int]:
-        """Return the indices of one of the batch's M micro-batches; never empty."""
+        """Return the indices of one of the batch's M micro-batches; only `every_sample` leaves any empty."""
         return self.indices(batch)[slice(*self._bounds(batch, part))]
 
     def microbatch_length(self, microbatch: int) -> int:
@@ -251,18 +291,19 @@ class TrainSampler:
     def keys(self, microbatch: int) -> list[tuple[int, int]]:
         batch, part = divmod(microbatch, self.microbatches)
         epoch = self.epoch(batch)
-        return [(epoch, index) for index in self.microbatch_indices(batch, part)]
+        return [(epoch, index) for index in self.microbatch_indices(batch, part)] or [EMPTY_KEY]
 
     def name(self, microbatch: int) -> int:
         """Return an ID that is unique over all pipelines and epochs: the number of samples before this micro-batch."""
         batch, part = divmod(microbatch, self.microbatches)
-        return self.epoch(batch) * self.size + self._span(batch)[0] + self._bounds(batch, part)[0]
+        return self.epoch(batch) * self.size + self._span(batch).start + self._bounds(batch, part)[0]
 
     def _bounds(self, batch: int, part: int) -> tuple[int, int]:
         """Return a micro-batch's range within its batch, as torch.tensor_split divides it."""
-        least, longer = divmod(self.batch_length(batch), self.microbatches)
-        start = part * least + min(part, longer)
-        return start, start + least + (1 if part < longer else 0)
+        length = self.batch_length(batch)
+        parts = max(1, min(self.microbatches, length // self.least))
+        start, size = _even_part(length, parts, part) if part < parts else (length, 0)
+        return start, start + size
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -307,16 +348,9 @@ class InterleavedSampler(TrainSampler):
     def _before(self, batch: int) -> int:
         return self._rows._before(batch // self._teams)
 
-    def _span(self, batch: int) -> tuple[int, int]:
-        before, reader = self._before(batch), batch % self._teams * self.team + self.pipeline
-        if self.batch_sizes:
-            return self._unequal_span(before, reader)
-        length, longer = divmod(min(self.batch_size * self.pipelines, self.size - before), self.pipelines)
-        longer = longer if self.keep_tail else 0
-        return before + reader * length + min(reader, longer), length + (reader < longer)
-
-    def batch_length(self, batch: int) -> int:
-        return self._span(batch)[1]
+    def _span(self, batch: int) -> _Share:
+        reader = batch % self._teams * self.team + self.pipeline
+        return self._share(self._before(batch), reader, keep_tail=self.keep_tail)
 
 
 def interleaved_sampler(plan: TrainSampler, *, team: int = 1, keep_tail: bool = False) -> InterleavedSampler:

@@ -52,6 +52,7 @@ class Hooks:
     Attributes:
         inputs: micro-batch -> inputs of the first stage.
         targets: micro-batch -> (targets, loss normalisers of its batch), for the last stage.
+        is_empty: micro-batch -> whether it has no samples. Training then sends empty messages in place of its results.
         learning_rate: update number, from 0 -> learning rate.
         rate_at: micro-batch -> learning rate; takes precedence over `learning_rate`.
         updated: called after each update with its last micro-batch.
@@ -60,6 +61,7 @@ class Hooks:
 
     inputs: Inputs | None = None
     targets: Targets | None = None
+    is_empty: Callable[[int], bool] | None = None
     learning_rate: Callable[[int], float] = lambda update: 0.0
     rate_at: Callable[[int], float] | None = None
     updated: Callable[[int], object] | None = None
@@ -198,6 +200,7 @@ class Executor:
         self.flight_recorder = FlightRecorder(position, shape)
         self.lagged_norm = LaggedNorm(stage, transport, position=position, workers=shape.workers)
         self._apply_update = True
+        self._empty: set[tuple[int, int | None]] = set()  # (micro-batch, stage), from its forward to its backward
         self._clock = clock
         self._busy_s = 0.0
         handlers = self._handlers()
@@ -355,12 +358,20 @@ class Executor:
         _, microbatch, stage = action
         buffers = self._buffers[stage]
         targets, counts = buffers.targets.pop(microbatch, ((), None))
-        outputs = self.stage.forward(microbatch, buffers.inputs.pop(microbatch), targets, counts, chunk=buffers.chunk)
+        inputs, is_empty = buffers.inputs.pop(microbatch), self.hooks.is_empty
+        outputs: Tensors = ()
+        if is_empty is not None and is_empty(microbatch):
+            self._empty.add((microbatch, stage))
+        else:
+            outputs = self.stage.forward(microbatch, inputs, targets, counts, chunk=buffers.chunk)
         if not buffers.last:
             buffers.outputs[microbatch] = outputs
 
     def _backward(self, action: Action) -> None:
         op, microbatch, stage = action
+        if self._skips(action):
+            self._acknowledge(action)
+            return
         buffers = self._buffers[stage]
         backward = self.stage.backward if op is Op.BACKWARD else self.stage.backward_inputs
         gradients = backward(microbatch, buffers.gradients.pop(microbatch, ()), chunk=buffers.chunk)
@@ -368,7 +379,16 @@ class Executor:
             buffers.input_gradients[microbatch] = gradients
 
     def _backward_weights(self, action: Action) -> None:
-        self.stage.backward_weights(action.microbatch, chunk=self._buffers[action.stage].chunk)
+        if not self._skips(action):
+            self.stage.backward_weights(action.microbatch, chunk=self._buffers[action.stage].chunk)
+
+    def _skips(self, backward: Action) -> bool:
+        """Return whether a backward is that of an empty micro-batch, which is forgotten after its last one."""
+        key = backward.microbatch, backward.stage
+        is_empty = key in self._empty
+        if is_empty and backward.op.traits.ends_graph:
+            self._empty.remove(key)
+        return is_empty
 
     def _norm(self, action: Action) -> None:
         """Compute the global gradient norm, independently of the partition, by all-gathering per-parameter squares."""
@@ -443,7 +463,7 @@ class Executor:
             buffers.outputs[microbatch] = outputs
 
     def _acknowledge(self, action: Action) -> None:
-        """Stand in for the backward during evaluation: send the previous stage an empty acknowledgement."""
+        """Stand in for a backward that does not run: send the previous stage an empty acknowledgement."""
         _, microbatch, stage = action
         buffers = self._buffers[stage]
         buffers.gradients.pop(microbatch, None)

@@ -118,7 +118,7 @@ def make_sync_components(
             guard=guard,
             on_distance=on_consensus_distance,
             on_rejoin=on_rejoin,
-            uneven=uneven or plan.settings.unequal_batches,
+            uneven=uneven or plan.settings.unequal_batches or (plan.settings.team > 1 and sampler.has_unequal_batch),
         )
     assert isinstance(collectives, StaticCollectives)
     late, shared_memory = stage.late_gradient_names, not plan.settings.no_shared_memory

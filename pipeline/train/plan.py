@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from pipeline.core.actions import Op
+from pipeline.core.config.base import FIT
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.data.epochs import START_OF_DATA, DataPosition, StepSchedule
 from pipeline.data.loader import Samples
@@ -165,7 +166,7 @@ def plan_run(
         check_stream(settings, task.train)
         stored = {} if resume is None else resume.settings
         settings = with_sgd_defaults(settings, pipelines=pipelines, synchronised=elastic, stored=stored)
-        settings = _with_stored_norm_rule(settings, stored)
+        settings = with_stored_batching(_with_stored_norm_rule(settings, stored), stored)
         if warning := staleness_warning(settings, settings, stages=len(counts)):
             logger.warning(warning, extra=STDOUT)
     with GENERATOR_LOCK:  # building blocks to inspect them draws random numbers
@@ -178,6 +179,7 @@ def plan_run(
         logger.warning(data.left_out, extra=STDOUT)
     schedule = schedule_of(settings.pipeline)
     step_schedule = _step_schedule(settings, data, task, resume=resume, syncs_at_epoch_end=elastic)
+    settings, step_schedule = _with_length_in_steps(settings, step_schedule, endless=size == ENDLESS)
     stale = schedule.delayed or (len(counts) > 1 and not schedule.flushes)
     if elastic and _runs_across_epochs(settings, step_schedule, stale=stale):
         step_schedule = replace(step_schedule, syncs_at_epoch_end=False)
@@ -202,6 +204,27 @@ def _with_stored_norm_rule(settings: Settings, stored: Mapping[str, Any]) -> Set
     """Keep the exact rule of a resumed run, unless --norm-rule is given."""
     keeps = settings.norm_rule is None and stored.get("norm_rule") == "exact"
     return replace(settings, norm_rule="exact") if keeps else settings
+
+
+def with_stored_batching(settings: Settings, stored: Mapping[str, Any]) -> Settings:
+    """Keep a resumed run's rule for the last batch of an epoch, which decides the numbers of its steps."""
+    return replace(settings, every_sample=stored.get("every_sample", settings.every_sample))
+
+
+def _with_length_in_steps(
+    settings: Settings, schedule: StepSchedule, *, endless: bool
+) -> tuple[Settings, StepSchedule]:
+    """Give the run as many epochs as --max-steps needs, if that is its length. An `endless` stream has no other."""
+    if settings.max_steps is None or not (settings.steps_set_length or (endless and settings.task == FIT)):
+        return settings, schedule
+    if (warmup := settings.warmup_updates(schedule.updates_per_epoch)) > settings.max_steps:
+        logger.warning(
+            f"the run ends after {settings.max_steps} of the warm-up's {warmup} steps, so it never reaches its "
+            "learning rate; give a smaller --warmup-steps",
+            extra=STDOUT,
+        )
+    epochs = max(1, -(-(settings.max_steps - schedule.shift) // schedule.updates_per_epoch))
+    return replace(settings, epochs=epochs, steps_set_length=True), replace(schedule, epochs=epochs)
 
 
 def _warn_of_barrier(schedule: Schedule, shape: PipelineSpec) -> None:
@@ -389,4 +412,5 @@ def make_sampler(
         begun=begun,
         order=order,
         batch_sizes=settings.batch_sizes if settings.unequal_batches else None,
+        every_sample=settings.every_sample,
     )

@@ -30,7 +30,7 @@ from pipeline.schedules.validator import validate
 from pipeline.sync import make_synchroniser
 from pipeline.train.build_replicas import plan_segments
 from pipeline.train.checkpointing.resume import ResumeState
-from pipeline.train.plan import RunPlan, Split, Task
+from pipeline.train.plan import RunPlan, Split, Task, with_stored_batching
 from pipeline.train.stateful import StageReplicaState, States, ValuesOnly
 from pipeline.train.trainer import Trainer
 from pipeline.transport.protocol import Tensors, Transport
@@ -106,8 +106,7 @@ class WholeBatches:
         if self.stage:  # the first stage announces one batch more, and its step ends only when that was received
             self.assignment.batch_indices.batch_index(k + 1)
         sampler, index = self.assignment.plan, self.assignment.batch_indices.batch_index(k)
-        parts = () if index is None else range(index * sampler.microbatches, (index + 1) * sampler.microbatches)
-        return [key for part in parts for key in sampler.keys(part)]
+        return [] if index is None else [(sampler.epoch(index), sample) for sample in sampler.indices(index)]
 
 
 class _CallersLog(NullTrainingLog):
@@ -151,7 +150,7 @@ class SteppedTrainer(Trainer):
         super().__init__(plan, task, collectives, transport, slowdowns)
         self.steps, self.position = 0, START_OF_DATA
         self.least_samples = task.least_samples
-        self._steps_before_pass = 0
+        self._steps_before_pass, self._is_in_pass = 0, False
         self._next_microbatch = 0
         self._is_averaged = True  # whether static replicas have the same running statistics
         self._checked_lengths = {plan.microbatches}
@@ -187,7 +186,7 @@ class SteppedTrainer(Trainer):
         self.segments.add(planned.first, planned.stop, steps=self.steps + planned.steps)
         self.replicas.mixer.step = self._steps_before_pass = self.steps
         self.assignment = replace(self.replicas.begin_segment(), plan=planned.sampler)
-        self._counted = self.assignment.first
+        self._counted, self._is_in_pass = self.assignment.first, True
         return self.assignment
 
     def end_batch(self) -> None:
@@ -211,6 +210,7 @@ class SteppedTrainer(Trainer):
             mean = -(-int(total["steps"]) // int(total["ranks"]))
             self.steps = self._steps_before_pass + (planned.steps if finished else mean)
         self.replicas.next_segment()
+        self._is_in_pass = False
         within_epoch = finished and planned.stop < planned.end
         self.position = (
             planned.sampler.position(planned.stop) if within_epoch else DataPosition(self.position.epoch + 1)
@@ -262,6 +262,7 @@ class SteppedTrainer(Trainer):
             ends_update=spec.ends_update,
             device=self.world.device,
             shared=self.replicas.reducer.share,
+            copies=lambda _: self.assignment.copies(self._counted * self.plan.microbatches) if self._is_in_pass else 1,
         )
         return numbers
 
@@ -307,6 +308,8 @@ class SteppedTrainer(Trainer):
         )
         if resume is not None:
             self.steps, self.position = resume.updates, resume.position
+            self.settings = with_stored_batching(self.settings, resume.settings)
+            self.plan = replace(self.plan, settings=self.settings)
 
     def save(self, directory: Path, values: Mapping[str, Any]) -> None:
         """Add a checkpoint to the run in `directory`, with the caller's JSON `values`.

@@ -246,6 +246,7 @@ class Trainer:
         """Start the data loaders: of the inputs on the first stage, of the targets on the last."""
         self._supplied = assignment.samples
         train, span = self.task.train, (assignment.samples, assignment.begin, assignment.end)
+        self.hooks.is_empty = lambda microbatch: self.assignment.is_empty(microbatch)
         if self.world.stage == 0:
             feed = self._feed(train.inputs, *span, self._workers())
             warns = self.world.rank in input_ranks(self.world)[:1]  # one rank per host
@@ -257,7 +258,11 @@ class Trainer:
                 self.task.criterion,
                 ends_update=lambda microbatch: self._spec.ends_update(microbatch),
                 device=self.world.device,
-                shared=self.replicas.reducer.share if may_differ else None,
+                shared=self.replicas.reducer.share,
+                shares=lambda microbatch: (
+                    may_differ or assignment.plan.is_unequal(microbatch // self.plan.microbatches)
+                ),
+                copies=lambda microbatch: self.assignment.copies(microbatch),
             )
 
     def _workers(self) -> int:

@@ -51,7 +51,7 @@ class CompressedTransport:
     def send(self, to: int, channel: str, microbatch: int, tensors: Tensors) -> None:
         if self._is_encoded(to, channel):
             gradients = channel[0] == "G"
-            exact = len(tensors) if self._lossless else 0 if gradients else self._exact_inputs(tensors)
+            exact = len(tensors) if self._lossless or not tensors else 0 if gradients else self._exact_inputs(tensors)
             tensors = self._codec.encode(tensors, gradients=gradients, exact=exact)
         self._inner.send(to, channel, microbatch, tensors)
 

@@ -67,7 +67,7 @@ def count_tokens(batch):
     return (batch["labels"] != IGNORED).sum()
 
 
-def make_optimizer(model, steps=20):
+def make_optimizer(model, steps=22):
     """Return AdamW with two groups, and its OneCycleLR."""
     matrices = [each for each in model.parameters() if each.dim() > 1]
     others = [each for each in model.parameters() if each.dim() < 2]

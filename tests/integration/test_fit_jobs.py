@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 
 from tests.conftest import ROOT, thorough
 from tests.helpers.fit_script import Tied, plain_training
+from tests.helpers.short_batch_script import batches, plain_loop
 
 SCRIPT = (sys.executable, str(ROOT / "tests/helpers/fit_script.py"))
 TWO_BY_TWO = ("--placement", "2x2", "--partition", "2,2")
@@ -118,3 +119,13 @@ def test_compare_runs_each_variant():
         "compare", "-w", "2", *variants, "--", *SCRIPT, "--placement", "1x2", FIT_KEYWORDS='{"epochs": 1}'
     )
     assert "preduce" in printed and ranks()[0]["steps"] >= 6
+
+
+@thorough
+def test_a_short_last_batch_is_trained_on_two_stages_of_two_pipelines():
+    runs = ["fit-9", "fit-11", "fit-15", "loop-9", "loop-11"]
+    script = str(ROOT / "tests/helpers/short_batch_script.py")
+    heturun("-w", "4", sys.executable, script, *TWO_BY_TWO, RUNS=" ".join(runs))
+    for name in runs:
+        expected = plain_loop(batches(int(name.partition("-")[2])))
+        torch.testing.assert_close(load_file(f"{name}.safetensors"), dict(expected), atol=2e-6, rtol=0, msg=name)

@@ -11,6 +11,8 @@ PyTorch. Every run leaves a folder RELEASE/NAME beside this script:
     checkpoint/           written after `STOP` updates
     result.safetensors    the weights that the release reached when it resumed from there, after `END` updates
     out/, metrics.jsonl, trace/, profile.json, results.json      of the runs that ask for them
+
+3f12d12/short_batch holds checkpoints of `fit` and `Pipeline`; tests/unit/api/test_run_length.py describes their runs.
 """
 
 from __future__ import annotations

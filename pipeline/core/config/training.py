@@ -47,6 +47,10 @@ class TrainingConfig(Config):
     """Batch size, length of the run, validation and seed.
 
     `batch_size` may be given as one size per pipeline. It then holds the largest, and `batch_sizes` holds all.
+
+    Attributes:
+        every_sample: whether the last batch of an epoch is trained however short it is, as in `heturun.fit`.
+        steps_set_length: whether `max_steps` is the length of the run and of its schedule, in place of `epochs`.
     """
 
     epochs: int = flag(100, "number of epochs", group="training", ge=1)
@@ -58,6 +62,8 @@ class TrainingConfig(Config):
         task_defaults={"bert": 64},
     )
     batch_sizes: tuple[int, ...] | None = None
+    every_sample: bool = False
+    steps_set_length: bool = False
     accumulate: int = flag(1, "gradient accumulation: batches per optimiser step", metavar="K", ge=1)
     max_steps: int | None = flag(None, "stop after this many optimiser steps", ge=1)
     loss: str | None = flag(

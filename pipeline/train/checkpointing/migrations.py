@@ -86,6 +86,9 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "momentum_order": None,  # "after": `sync` was stored as ef_sgd for ef_sign_sgd, too
         "no_shared_memory": True,
         "pooling": lambda stored: "ceil" if stored.get("model") == "mxnet-googlenet" else None,
+        # Absent from release 3f12d12 as well.
+        "every_sample": False,
+        "steps_set_length": False,
     }
 )
 

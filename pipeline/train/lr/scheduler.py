@@ -41,11 +41,13 @@ class LRScheduler:
         self._first_group = first_group
         self._settings, self._step_schedule = plan.settings, plan.step_schedule
         self._means, self._add_up = task.criterion.means, add_up
+        steps = plan.step_schedule.total_updates - plan.step_schedule.shift
         self._schedule = make_learning_rate(
             with_scaled_lr(plan.settings, pipelines=pipelines),
             updates_per_epoch=plan.step_schedule.updates_per_epoch,
             batches_per_epoch=plan.step_schedule.batches_per_epoch,
             photos=task.photos,
+            length=steps if plan.settings.steps_set_length else None,
         )
         self._state = PlateauState()
         self.stateful: list[Stateful] = [self._state] if plan.settings.lr_schedule == "plateau" else []

@@ -102,15 +102,19 @@ def with_scaled_lr(settings: Settings, *, pipelines: int) -> Settings:
 
 
 def make_learning_rate(
-    settings: LearningRateConfig, *, updates_per_epoch: int, batches_per_epoch: int | None = None, photos: bool = False
+    settings: LearningRateConfig,
+    *,
+    updates_per_epoch: int,
+    batches_per_epoch: int | None = None,
+    photos: bool = False,
+    length: int | None = None,
 ) -> LearningRate:
     """Return the run's schedule: linear warm-up, then --lr-schedule; lbsgd has its own warm-up.
-
-    It depends on --epochs and never on --max-steps, so a run that is cut short follows the same curve.
 
     Args:
         batches_per_epoch: needed if an epoch's last update has fewer than --accumulate batches.
         photos: as `Task.photos`.
+        length: the updates that it spans; by default --epochs, so a run that --max-steps cuts short keeps its curve.
 
     Raises:
         UserError: an epoch is too short for one update.
@@ -122,14 +126,16 @@ def make_learning_rate(
         )
     lr = settings.learning_rate
     warmup = settings.warmup_updates(updates_per_epoch)
-    total = settings.epochs * updates_per_epoch
-    milestones = settings.lr_milestones or default_milestones(settings.epochs)
+    total = settings.epochs * updates_per_epoch if length is None else length
+    milestones = [epoch * updates_per_epoch for epoch in settings.lr_milestones or default_milestones(settings.epochs)]
+    if length is not None and not settings.lr_milestones:
+        milestones = list(default_milestones(length))
     factor = STEP_FACTOR if settings.lr_factor is None else settings.lr_factor
     schedules: dict[str, Callable[[], LearningRate]] = {
         "reference": lambda: _sdpipe_schedule(settings, updates_per_epoch, photos=photos),
         "constant": lambda: constant(lr),
         "plateau": lambda: constant(lr),  # lowered by `pipeline.train.lr.scheduler`
-        "step": lambda: step(lr, milestones=[m * updates_per_epoch for m in milestones], factor=factor),
+        "step": lambda: step(lr, milestones=milestones, factor=factor),
         "poly": lambda: poly(lr, start=warmup, end=total, power=settings.lr_power or POLY_POWER),
         "cosine": lambda: cosine(lr, start=warmup, end=total),
         "pieces": lambda: piecewise(parse_lr_pieces(settings.lr_pieces or ""), updates_per_epoch=updates_per_epoch),
@@ -141,9 +147,9 @@ def make_learning_rate(
     return lambda update: schedule(update) * growth(update)
 
 
-def default_milestones(epochs: int) -> tuple[int, ...]:
-    """Return the default epochs of the "step" schedule: after a half and three quarters of the run."""
-    return tuple(sorted({max(1, epochs // 2), max(1, 3 * epochs // 4)}))
+def default_milestones(length: int) -> tuple[int, ...]:
+    """Return where the "step" schedule decays by default: after a half and three quarters of the epochs or updates."""
+    return tuple(sorted({max(1, length // 2), max(1, 3 * length // 4)}))
 
 
 def warm_up(lr: float, *, updates: int, then: LearningRate, start: float = 0.0) -> LearningRate:

@@ -158,17 +158,17 @@ def test_a_break_ends_the_pass():
     assert (loop.pipe.epoch, loop.pipe.steps) == (1, 2)
     loop.pipe.evaluate(HELD_OUT)
     loop.train().assert_equals_plain_loop()
-    assert (loop.pipe.epoch, loop.pipe.steps) == (2, 11)
+    assert (loop.pipe.epoch, loop.pipe.steps) == (2, 12)
 
 
-@pytest.mark.parametrize("stop", [9, 4])
+@pytest.mark.parametrize("stop", [10, 4])
 def test_a_loaded_loop_continues_bit_for_bit_with_dropout(stop):
     whole = Loop(make_model(dropout=0.2)).train().train()
     first = Loop(make_model(dropout=0.2), max_steps=stop).train()
     first.pipe.save("saved", scheduler=first.scheduler)
     second = Loop(make_model(seed=5, dropout=0.2))
     second.pipe.load("saved", scheduler=second.scheduler)
-    assert (second.pipe.epoch, second.pipe.steps) == (stop // 9, stop)
+    assert (second.pipe.epoch, second.pipe.steps) == (stop // 10, stop)
     assert [group["lr"] for group in second.optimizer.param_groups] == first.scheduler.get_last_lr()
     second.pipe.export("loaded.safetensors")
     assert_close(load_file("loaded.safetensors"), first.model.state_dict(), atol=0, rtol=0)
