@@ -22,14 +22,14 @@ from pipeline.api.loop_checkpoints import LoopCheckpoints, kept_group_options
 from pipeline.api.loop_data import LoopData
 from pipeline.api.loop_options import check_loop_launcher, check_loop_options
 from pipeline.api.loop_rank import EXPORT, LoopRank
-from pipeline.api.microbatches import split_batch
+from pipeline.api.microbatches import Collated, collated, split_batch
 from pipeline.api.options import resolve_options
 from pipeline.api.result import Result
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.datasets.collate import Collate, Collator
 from pipeline.datasets.counting import Count
 from pipeline.datasets.seeding import TRAIN, VALIDATION
-from pipeline.datasets.user_batches import BatchSource, prepare_data
+from pipeline.datasets.user_batches import BatchSource, UserData, prepare_data, prepare_own_batches
 from pipeline.errors import UserError
 from pipeline.models.replay.batch import Loss
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
@@ -49,6 +49,7 @@ class _Pass:
         steps_before: the job's steps when it began.
         done, after_step: the job's steps in it that `progress` counts, now and once the batch at hand is trained.
         is_left: whether the user's loop has been left before its end.
+        batch: what is known of the batch at hand.
     """
 
     plan: PassPlan
@@ -56,6 +57,7 @@ class _Pass:
     done: float = 0.0
     after_step: float = 0.0
     is_left: bool = False
+    batch: Collated | None = None
 
 
 class Batches:
@@ -134,7 +136,7 @@ class Pipeline:
         self._data: dict[int, LoopData] = {}  # the latest for training and for validation
         self._pass: _Pass | None = None
         self._trainable: list[tuple[str, nn.Parameter, bool]] = []
-        self._has_own_batches = self._is_closed = self._has_failed = False
+        self._has_own_batches = self._is_closed = self._has_failed = self._has_warned_unsplit = False
         with logging_rank(world.rank):
             logger.info(describe_batch(model, self.settings, world))
 
@@ -167,10 +169,11 @@ class Pipeline:
                 return
             assignment = trainer.begin_pass(plan)
         current = self._pass = _Pass(plan, trainer.steps)
-        layout, workers = self._rank.cut.recipe.batches, self.settings.workers or 0
+        layout, workers = self._rank.data.batches, self.settings.workers or 0
         try:
             batches = data.read(assignment, layout, self._world, workers=workers)
-            for k, batch in enumerate(batches, assignment.first):
+            for k, (batch, samples) in enumerate(batches, assignment.first):
+                current.batch = collated(batch, samples)
                 before, current.after_step = plan.steps_around(assignment.batch_index(k))
                 current.done = max(current.done, before)  # the batches of a lost pipeline come late
                 yield batch
@@ -190,27 +193,37 @@ class Pipeline:
         """Run the forward and the backward of a batch in micro-batches, and step the optimiser.
 
         The batch may be changed first, and under all-reduce it may come from a loader of your own that gives each
-        pipeline its share. Its tensors have one row per sample. The first stage's batch is the one that counts.
+        pipeline its share. Its tensors have one row per sample, or are in lists with one entry per sample; any other
+        batch from `batches` runs as one micro-batch. The first stage's batch is the one that counts.
 
         Returns:
             The mean loss of this pipeline's batch, the same on all its stages.
         """
         with self._call():
-            microbatches = self.settings.num_microbatches
             if self._started is None:
-                self._start([part for part, _ in split_batch(batch, microbatches, least=2)], lambda parts: parts[0])
+                first = [part for part, _ in split_batch(batch, self.settings.num_microbatches, least=2)]
+                self._start(prepare_own_batches(self._model, first, loss=self._loss, count=self._count))
             rank = self._rank
             self._check_step()
-            parts = [
-                rank.data.weigh(*part) for part in split_batch(batch, microbatches, least=rank.trainer.least_samples)
-            ]
-            inputs = [rank.cut.recipe.batches.flatten(part) for part, _ in parts]
+            inputs, weights = zip(*rank.data.weigh(self._split(batch)), strict=True)
             if not rank.trainer.collectives.is_elastic:
                 rank.agree("step")
-            self.metrics = rank.trainer.step(inputs, tuple(weights for _, weights in parts))
+            self.metrics = rank.trainer.step(inputs, weights)
             if self._pass is not None:
                 self._pass.done = max(self._pass.done, self._pass.after_step)
             return self.metrics["loss"]
+
+    def _split(self, batch: Any) -> list[tuple[Any, int]]:
+        """Return the micro-batches of a step, with their numbers of samples."""
+        microbatches, least = self.settings.num_microbatches, self._rank.trainer.least_samples
+        parts = split_batch(batch, microbatches, least=least, origin=None if self._pass is None else self._pass.batch)
+        if len(parts) == 1 < min(microbatches, parts[0][1] // least) and not self._has_warned_unsplit:
+            self._has_warned_unsplit = True
+            logger.warning(
+                "a batch runs as one micro-batch, since it is not clear which of its values belong to each sample; "
+                "give each tensor one row per sample, or use heturun.fit, which collates each micro-batch by itself"
+            )
+        return parts
 
     def _check_step(self) -> None:
         if self._pass is None or self._pass.is_left:
@@ -355,7 +368,7 @@ class Pipeline:
         if not len(source):
             raise UserError(f"pipe.{action} was given no samples; give a data set that has some")
         if self._started is None:
-            self._start(data, collate)
+            self._start(self._prepare(data, collate))
         rank = self._between_passes(action)
         rank.agree(f"{action} with new data")
         found = LoopData(data, collate, source, rank.data.split(source))
@@ -364,17 +377,19 @@ class Pipeline:
         self._data[split] = found
         return found
 
-    def _start(self, data: Any, collate: Collate | None) -> None:
-        settings, model = self.settings, self._model
-        prepared = prepare_data(
-            model,
+    def _prepare(self, data: Any, collate: Collate | None) -> UserData:
+        return prepare_data(
+            self._model,
             data,
             loss=self._loss,
             count=self._count,
             collate=collate,
-            seed=settings.seed,
-            microbatch_size=settings.batch_size,
+            seed=self.settings.seed,
+            microbatch_size=self.settings.batch_size,
         )
+
+    def _start(self, prepared: UserData) -> None:
+        settings, model = self.settings, self._model
         self._started = LoopRank(
             model, self._optimizer, prepared, loss=self._loss, settings=settings, world=self._world
         )

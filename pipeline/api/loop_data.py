@@ -32,25 +32,27 @@ class LoopData:
         """Return whether it reads this data set, which must not have changed its length."""
         return data is self.data and collate is self.collate and len(self.source) == self.split.size
 
-    def read(self, assignment: BatchAssignment, layout: BatchFormat, world: World, *, workers: int) -> Iterator[Any]:
-        """Yield the assignment's batches as the loss function takes them, read by `workers` processes."""
+    def read(
+        self, assignment: BatchAssignment, layout: BatchFormat, world: World, *, workers: int
+    ) -> Iterator[tuple[Any, int]]:
+        """Yield the assignment's batches as the loss takes them, with their sizes, read by `workers` processes."""
         sampler = WholeBatches(assignment, world.stage)
         if workers and not self.source.stream:
             samples = _Flattened(self.source, layout)
             feed = MicrobatchFeed(
                 samples, sampler, start_microbatch=assignment.first, workers=workers, timeout_s=world.timeout_s
             )
-            yield from (layout.unflatten(tensors) for _, tensors in feed)
+            yield from ((layout.unflatten(tuple(tensors)), int(size)) for _, (size, *tensors) in feed)
             return
         k = assignment.first
         while keys := sampler.keys(k):
-            yield self.source.batch(keys)
+            yield self.source.batch(keys), len(keys)
             k += 1
 
 
 @dataclass(frozen=True)
 class _Flattened:
-    """A source's batches as the flat tensors that loader processes send."""
+    """A source's batches as loader processes send them: the number of samples, and the flat tensors."""
 
     source: BatchSource
     layout: BatchFormat
@@ -62,7 +64,7 @@ class _Flattened:
         return self.together([key if isinstance(key, tuple) else (0, key)])
 
     def together(self, keys: Keys) -> Batch:
-        return self.layout.flatten(self.source.batch(keys))
+        return (torch.tensor(len(keys)), *self.layout.flatten(self.source.batch(keys)))
 
 
 class _Weights:

@@ -50,7 +50,7 @@ class _ShareWeights(RunHooks):
 
 
 class LoopRank:
-    """Cuts the model on `data.example`, connects to the other ranks, and builds this rank's trainer.
+    """Cuts the model on `data.batches`, connects to the other ranks, and builds this rank's trainer.
 
     Raises:
         UserError: the model cannot be cut, or does not fit the layout.
@@ -68,7 +68,7 @@ class LoopRank:
         world: World,
     ) -> None:
         self.data, self._model, self._world, self._on_meta = data, model, world, is_on_meta(model)
-        self.cut = cut(model, data.example, loss=loss, init=settings.init if self._on_meta else None)
+        self.cut = cut(model, data.batches, loss=loss, init=settings.init if self._on_meta else None)
         settings = replace(drop_ignored_options(settings), init=None if self._on_meta else settings.init)
         criterion = WeightedMean(self.cut.recipe.plan.metrics)
         task = Task(model=self.cut, criterion=criterion, train=placeholder_split(), val=None, optimizer=optimizer)

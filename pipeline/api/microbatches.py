@@ -2,39 +2,65 @@
 
 from __future__ import annotations
 
-from typing import Any
+from itertools import pairwise
+from typing import Any, NamedTuple
 
 from pipeline.errors import UserError
-from pipeline.models.replay.batch import BatchFormat
+from pipeline.models.replay.rows import Rows, Samples
 
 
-def split_batch(batch: Any, microbatches: int, *, least: int = 1) -> list[tuple[Any, int]]:
-    """Return each micro-batch with its number of samples, splitting all tensors along their first dimension.
+class Collated(NamedTuple):
+    """What is known of a batch from `Pipeline.batches`, which the user may change before the step.
 
-    A short batch has fewer micro-batches, so that each has `least` samples or more.
+    Attributes:
+        has_rows: whether it had a row or a list entry per sample, unlike packed sequences and graphs.
+    """
+
+    samples: int
+    has_rows: bool
+
+
+def collated(batch: Any, samples: int) -> Collated:
+    """Describe the batch that `collate` has made of this many samples."""
+    return Collated(samples, Rows(batch).samples(samples) is not None)
+
+
+def split_batch(
+    batch: Any, microbatches: int, *, least: int = 1, origin: Collated | None = None
+) -> list[tuple[Any, int]]:
+    """Return each micro-batch with its number of samples, splitting tensors by rows and per-sample lists by entries.
+
+    A short batch has fewer micro-batches, so that each has `least` samples or more. A batch stays whole if it is not
+    clear which values belong to each sample.
 
     >>> import torch
-    >>> split_batch({"x": torch.arange(3)}, 2)
-    [({'x': tensor([0, 1])}, 2), ({'x': tensor([2])}, 1)]
+    >>> split_batch({"x": torch.arange(3), "name": ["a", "b", "c"]}, 2)
+    [({'x': tensor([0, 1]), 'name': ['a', 'b']}, 2), ({'x': tensor([2]), 'name': ['c']}, 1)]
 
     Raises:
-        UserError: the batch is empty, or its tensors differ in their first dimension.
+        UserError: the batch is empty, or its number of samples is unknown.
     """
-    layout = BatchFormat(batch)
-    sizes = sorted({len(tensor) for tensor in layout.example if tensor.dim()}) or [1]
-    if microbatches == 1 and sizes[-1]:
-        return [(batch, max(1, sizes[0]))]
-    if len(sizes) > 1:
+    if origin is not None and not origin.has_rows:
+        return [(batch, origin.samples)]
+    rows = Rows(batch)
+    if origin is not None:
+        found = rows.samples(origin.samples) or rows.samples() or Samples(origin.samples, divisible=False)
+    else:
+        found = rows.samples() or _whole(rows.lengths, microbatches)
+    if not found.count:
+        raise UserError("a batch has no samples; leave it out")
+    parts = min(microbatches, found.count // least)
+    if parts <= 1 or not found.divisible:
+        return [(batch, found.count)]
+    shortest, longer = divmod(found.count, parts)
+    ends = [part * shortest + min(part, longer) for part in range(parts + 1)]
+    return [(rows.select(found.count, slice(start, stop)), stop - start) for start, stop in pairwise(ends)]
+
+
+def _whole(lengths: list[int], microbatches: int) -> Samples:
+    if microbatches > 1 and lengths:
         raise UserError(
-            f"the tensors of a batch have {' and '.join(map(str, sizes))} rows, so it cannot be split into "
+            f"the tensors of a batch have {' and '.join(map(str, lengths))} rows, so it cannot be split into "
             "micro-batches; give each tensor one row per sample, or microbatches=1"
         )
-    if not sizes[0]:
-        raise UserError("a batch has no samples; leave it out")
-    parts = max(1, min(microbatches, sizes[0] // least))
-    columns = [tensor.tensor_split(parts) if tensor.dim() else [tensor] * parts for tensor in layout.example]
-    shortest, longer = divmod(sizes[0], parts)
-    return [
-        (layout.unflatten(tensors), shortest + (part < longer))
-        for part, tensors in enumerate(zip(*columns, strict=True))
-    ]
+    return Samples(max(1, min(lengths, default=1)), divisible=False)

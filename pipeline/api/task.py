@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from torch import nn
@@ -63,11 +64,12 @@ def make_task(
         collate=collate,
         seed=settings.seed,
         microbatch_size=-(-settings.batch_size // parts),
+        example=model.recipe.batches if isinstance(model, CutModel) else None,
     )
     if isinstance(model, CutModel):
-        model.recipe.batches.flatten(prepared.example)  # raises if the data do not match the example given to `cut`
+        model = replace(model, sample=prepared.batches.sample)
     init = settings.init if is_on_meta(model) else None
-    blocks = model if isinstance(model, CutModel) else cut(model, prepared.example, loss=loss, init=init)
+    blocks = model if isinstance(model, CutModel) else cut(model, prepared.batches, loss=loss, init=init)
     splits, criterion = prepared.splits(), WeightedMean(blocks.recipe.plan.metrics, uneven=prepared.uneven)
     return Task(model=blocks, criterion=criterion, train=splits.train, val=splits.val)
 

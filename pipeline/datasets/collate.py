@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+from collections import UserDict
 from collections.abc import Callable, Mapping, Sequence
 from numbers import Number
 from typing import Any
@@ -21,7 +22,7 @@ Collate = Callable[[list[Any]], Any]
 class Collator:
     """Turns samples into a batch.
 
-    Text columns cannot travel between stages. They are left out, unless the user's own function may need them.
+    Text columns cannot be stacked. They are left out, unless the user's own function may need them.
 
     Args:
         collate: the user's function; None stacks the samples and never pads them.
@@ -40,9 +41,13 @@ class Collator:
     def __call__(self, samples: Sequence[Any], indices: Sequence[int]) -> Any:
         """Return the batch of `samples`, whose `indices` in the data set are named in errors."""
         rows = [self._row(sample) for sample in samples]
-        batch = stack_samples(rows, indices) if self._collate is None else _with_tensors(self._collate(rows))
-        if self._renames_label and isinstance(batch, dict) and "labels" not in batch:
-            return {"labels" if key == "label" else key: value for key, value in batch.items()}
+        return self.finish(stack_samples(rows, indices) if self._collate is None else self._collate(rows))
+
+    def finish(self, batch: Any) -> Any:
+        """Return a collated batch as the loss takes it: with tensors for NumPy arrays, and the model's label key."""
+        batch = _with_tensors(batch)
+        if self._renames_label and isinstance(batch, Mapping) and "label" in batch and "labels" not in batch:
+            return _mapping_like(batch, {"labels" if key == "label" else key: value for key, value in batch.items()})
         return batch
 
     def _row(self, sample: Any) -> Any:
@@ -67,12 +72,26 @@ def _is_text(value: Any) -> bool:
 
 
 def _with_tensors(batch: Any) -> Any:
-    """Convert a batch's NumPy arrays to tensors, and its mappings to dicts."""
+    """Convert the NumPy arrays in a batch's mappings, lists and tuples to tensors."""
     if isinstance(batch, Mapping):
-        return {key: _with_tensors(value) for key, value in batch.items()}
+        items = {key: _with_tensors(value) for key, value in batch.items()}
+        return batch if all(items[key] is batch[key] for key in items) else _mapping_like(batch, items)
     if isinstance(batch, tuple | list):
-        return _sequence_like(batch, [_with_tensors(each) for each in batch])
+        values = [_with_tensors(each) for each in batch]
+        if all(new is old for new, old in zip(values, batch, strict=True)):
+            return batch
+        return values if isinstance(batch, list) else _sequence_like(batch, values)
     return torch.as_tensor(batch) if isinstance(batch, np.ndarray) and batch.dtype.kind in "biufc" else batch
+
+
+def _mapping_like(original: Mapping[Any, Any], items: dict[Any, Any]) -> Any:
+    if not isinstance(original, dict | UserDict):
+        return items
+    made = copy.copy(original)
+    made.clear()
+    for key, value in items.items():
+        made[key] = value
+    return made
 
 
 def _sequence_like(original: Any, items: list[Any]) -> Any:

@@ -51,7 +51,7 @@ def choose_count(model: nn.Module, example: Any, *, loss: Loss | None, count: Co
     if count is not None or loss is not None:
         return count
     if (pair := input_and_label(model, example)) is not None:
-        keys = reversed(example) if isinstance(example, Mapping) else [1]
+        keys = reversed(list(example)) if isinstance(example, Mapping) else [1]
         return LabelCount(next(key for key in keys if example[key] is pair[1])) if _is_tensor(pair[1]) else None
     if not isinstance(example, Mapping):
         return None

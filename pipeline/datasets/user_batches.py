@@ -11,15 +11,16 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset, get_worker_info
 
+from pipeline.core.log import get_logger
 from pipeline.core.stateless_rng import draw
 from pipeline.data.loader import Batch, Key
 from pipeline.datasets.base import Split, Splits, epoch_and_index
@@ -30,6 +31,8 @@ from pipeline.datasets.streams import StreamReader, is_stream, validation_sample
 from pipeline.datasets.user_dataset import REPEATED_SAMPLES, KeptHalves, same_values
 from pipeline.errors import UserError
 from pipeline.models.replay.batch import BatchFormat, Loss
+
+logger = get_logger(__name__)
 
 Keys = Sequence[tuple[int, int]]  # (epoch, index) of each sample
 EXAMPLE_SAMPLES = 2
@@ -59,11 +62,15 @@ class BatchSource:
 
     def batch(self, keys: Keys) -> Any:
         """Return the batch of these samples, as the loss function takes it."""
-        samples, indices = [self._sample(key) for key in keys], [index for _, index in keys]
-        with seeded_for_sample(draw(self._seed, len(keys)), self._split, keys[0]):
-            return self._collator(samples, indices)
+        return self.collate([self.sample(key) for key in keys], keys)
 
-    def _sample(self, key: tuple[int, int]) -> Any:
+    def collate(self, samples: Sequence[Any], keys: Keys) -> Any:
+        """Return the batch of the samples that were read under these keys."""
+        with seeded_for_sample(draw(self._seed, len(keys)), self._split, keys[0]):
+            return self._collator(samples, [index for _, index in keys])
+
+    def sample(self, key: tuple[int, int]) -> Any:
+        """Return a sample as the data set has it."""
         if self.stream:
             return self._data.read(*key)
         with seeded_for_sample(self._seed, self._split, key):
@@ -112,38 +119,52 @@ class _Columns:
         return {key: column[index] for key, column in self._columns.items()}
 
 
-@dataclass(frozen=True)
+@dataclass
 class UserData:
     """A user's data, ready for `cut` and for a `Task`.
 
     Attributes:
-        example: a small batch for `cut`, with something to count.
+        batches: the format to cut the model on; its `sample` gives real batches if the data set is known.
         count: batch -> what its loss is a mean of; None for its samples.
+        countable: a flat batch whose count is not 0, once one has been seen.
     """
 
     train: BatchSource
     val: BatchSource | None
-    example: Any
+    batches: BatchFormat
     count: Count | None
+    countable: Batch | None = None
+
+    @property
+    def example(self) -> Any:
+        """A copy of the example batch."""
+        return self.batches.unflatten(tuple(tensor.clone() for tensor in self.batches.example))
 
     @property
     def uneven(self) -> bool:
         """Whether two batches of one size may have different weights, as `WeightedMean` asks."""
         return self.count is not None
 
-    def weigh(self, batch: Any, samples: int) -> tuple[Any, Tensor]:
-        """Return the micro-batch to run and its weights, (samples,).
+    def weigh(self, parts: Sequence[tuple[Any, int]]) -> list[tuple[Batch, Tensor]]:
+        """Return the flat inputs and the weights, (samples,), of micro-batches with their numbers of samples.
 
-        A mean over nothing is 0 / 0, whose gradient stays NaN when it is weighted by 0. The example runs in its place.
+        A mean over nothing is 0 / 0, whose gradient stays NaN when it is weighted by 0. `countable` runs in its place.
         """
         if self.count is None:
-            return batch, torch.ones(samples)
-        weights = torch.zeros(samples)
-        weights[0] = checked_count(self.count, batch)
-        return batch if weights[0] > 0 else copy.deepcopy(self.example), weights
+            return [(self.batches.flatten(batch), torch.ones(samples)) for batch, samples in parts]
+        counts = [checked_count(self.count, batch) for batch, _ in parts]
+        inputs = [self.batches.flatten(batch) for batch, _ in parts]
+        if self.countable is None and any(counts):
+            self.countable = tuple(tensor.detach().to("cpu", copy=True) for tensor in inputs[counts.index(max(counts))])
+        weighed = []
+        for flat, count, (_, samples) in zip(inputs, counts, parts, strict=True):
+            weights = torch.zeros(samples)
+            weights[0] = count
+            weighed.append((flat if count or not self.countable else tuple(map(torch.clone, self.countable)), weights))
+        return weighed
 
     def splits(self) -> Splits:
-        """Return the splits of a `Task` whose model was cut on `example`, and whose criterion is `WeightedMean`."""
+        """Return the splits of a `Task` whose model was cut on `batches`, and whose criterion is `WeightedMean`."""
         return Splits(self.split(self.train), None if self.val is None else self.split(self.val))
 
     def split(self, source: BatchSource) -> Split:
@@ -167,11 +188,13 @@ def prepare_data(
     collate: Collate | None = None,
     seed: int = 0,
     microbatch_size: int = EXAMPLE_SAMPLES,
+    example: Any = None,
 ) -> UserData:
     """Return the example batch and the readers of a user's data; the arguments are those of `heturun.fit`.
 
     Args:
         microbatch_size: the most samples in a micro-batch. Single samples need not have one shape.
+        example: a batch in place of that of the first samples, or the `BatchFormat` of a model that is cut already.
 
     Raises:
         UserError: the data are empty, cannot be collated, or have nothing to count.
@@ -191,21 +214,62 @@ def prepare_data(
             if microbatch_size > 1:
                 raise
             samples = 1
-    count = choose_count(model, _example(train, samples, None), loss=loss, count=count)
-    return UserData(train, held_out, _example(train, samples, count), count)
+    is_batch = example is not None and not isinstance(example, BatchFormat)
+    example = collator.finish(example) if is_batch else example
+    count = choose_count(model, example if is_batch else _first_batch(train, samples, None)[0], loss=loss, count=count)
+    first, keys = _first_batch(train, samples, count)
+    batches = example if isinstance(example, BatchFormat) else BatchFormat(example if is_batch else first)
+    kept = [(key, train.sample(key)) for key in keys] if train.stream else []
+    batches = batches.with_samples(partial(_real_batch, train, count, kept))
+    flat = batches.flatten(first)  # raises if the data do not match the example
+    return UserData(train, held_out, batches, count, None if count is None else flat)
 
 
-def _example(source: BatchSource, samples: int, count: Count | None) -> Any:
-    """Return an early batch whose count is not 0."""
-    for attempt in range(EXAMPLE_TRIES):
-        first = attempt * (samples if source.stream else max(samples, len(source) // EXAMPLE_TRIES))
-        batch = source.batch([(0, index % len(source)) for index in range(first, first + samples)])
+def prepare_own_batches(
+    model: nn.Module, parts: Sequence[Any], *, loss: Loss | None = None, count: Count | None = None, example: Any = None
+) -> UserData:
+    """Like `prepare_data`, where only the first micro-batches are known; they need have nothing to count."""
+    collator = Collator(lambda batches: batches[0], model if loss is None else None)
+    candidates = parts if example is None else [collator.finish(example)]
+    count = choose_count(model, candidates[0], loss=loss, count=count)
+    countable = next((each for each in candidates if count is not None and checked_count(count, each)), None)
+    batches = BatchFormat(candidates[0] if countable is None else countable)
+    kept = None if countable is None else tuple(map(torch.clone, batches.example))
+    return UserData(BatchSource(list(candidates), collator), None, batches, count, kept)
+
+
+def _early_keys(source: BatchSource, samples: int) -> Iterator[Keys]:
+    """Yield the keys of batches from all over a data set, or from the start of a stream."""
+    step = samples if source.stream else max(samples, len(source) // EXAMPLE_TRIES)
+    for first in range(0, EXAMPLE_TRIES * step, step):
+        yield [(0, index % len(source)) for index in range(first, first + samples)]
+
+
+def _first_batch(source: BatchSource, samples: int, count: Count | None) -> tuple[Any, Keys]:
+    """Return an early batch whose count is not 0, and its keys."""
+    for keys in _early_keys(source, samples):
+        batch = source.batch(keys)
         if count is None or checked_count(count, batch) > 0:
-            return batch
+            return batch, keys
     raise UserError(
         f"the loss has nothing to count in {EXAMPLE_TRIES} batches of the training data: all labels are ignored, or "
         "count returns 0; check the labels"
     )
+
+
+def _real_batch(source: BatchSource, count: Count | None, kept: list[tuple[tuple[int, int], Any]], size: int) -> Any:
+    """Return a batch of `size` samples whose count is not 0, or None. Of a stream, the `kept` samples are repeated."""
+    try:
+        if not source.stream:
+            return _first_batch(source, size, count)[0]
+        for first in range(len(kept)):
+            keys, samples = zip(*(kept[index % len(kept)] for index in range(first, first + size)), strict=True)
+            batch = source.collate([copy.deepcopy(sample) for sample in samples], keys)
+            if count is None or checked_count(count, batch) > 0:
+                return batch
+    except Exception as error:  # training may never ask for this size, such as 1 of a `collate` that mixes pairs
+        logger.debug("there is no batch of %d samples to measure with, so the example is used: %r", size, error)
+    return None
 
 
 class _MicrobatchReader:
@@ -213,12 +277,11 @@ class _MicrobatchReader:
 
     def __init__(self, source: BatchSource, data: UserData) -> None:
         self.source, self._data = source, data
-        self._flatten: Callable[[Any], Batch] = BatchFormat(data.example).flatten
         self._kept = KeptHalves()
 
     def _read(self, keys: Keys) -> tuple[Batch, Batch]:
-        batch, weights = self._data.weigh(self.source.batch(keys), len(keys))
-        return self._flatten(batch), (weights,)
+        ((inputs, weights),) = self._data.weigh([(self.source.batch(keys), len(keys))])
+        return inputs, (weights,)
 
     def half(self, keys: Keys, which: int) -> Batch:
         if self._data.count is None and which == 1:
@@ -245,19 +308,25 @@ class _MicrobatchReader:
 
     def compared(self, index: int) -> Batch:
         """Return the tensors of a sample that must be equal on all ranks."""
-        tensors = self._tensors((0, index))
-        return tuple(tensors[column] for column in self._compared_columns)
+        return tuple(tensor for path, tensor in self._tensors((0, index)) if path in self._compared_paths)
 
-    def _tensors(self, key: tuple[int, int]) -> Batch:
-        return self._flatten(self.source.batch([key]))
+    def _tensors(self, key: tuple[int, int]) -> list[tuple[str, Tensor]]:
+        """Return the tensors of one sample's batch, with their paths in it."""
+        batches = self._data.batches
+        flat = batches.parse(batches.flatten(self.source.batch([key])))
+        return list(zip(flat.paths, flat.tensors, strict=True))
 
     @cached_property
-    def _compared_columns(self) -> list[int]:
-        """The tensors that are the same whenever they are read; images only if there is nothing else."""
+    def _compared_paths(self) -> set[str]:
+        """Where the tensors are that are the same whenever they are read; images only if there is nothing else."""
         reads = [(self._tensors(key), self._tensors(key)) for key in self.source.probed_keys()]
-        first = reads[0][0]
-        columns = [n for n in range(len(first)) if all(same_values(one[n], other[n]) for one, other in reads)]
-        return [n for n in columns if not _is_image(first[n])] or columns
+        paths = {path for path, _ in reads[0][0]}
+        for read in reads:
+            for path in tuple(paths):
+                one, other = ([tensor for where, tensor in tensors if where == path] for tensors in read)
+                if len(one) != len(other) or not all(map(same_values, one, other)):
+                    paths.remove(path)
+        return paths - {path for path, tensor in reads[0][0] if _is_image(tensor)} or paths
 
 
 def _is_image(tensor: Tensor) -> bool:
@@ -275,7 +344,7 @@ class _Half:
         return len(self.reader.source)
 
     def __getitem__(self, key: Key) -> Batch:
-        return tuple(tensor[0] if tensor.dim() else tensor for tensor in self.together([epoch_and_index(key)]))
+        return tuple(tensor.squeeze(0) for tensor in self.together([epoch_and_index(key)]))
 
     def together(self, keys: Keys) -> Batch:
         return self.reader.half(keys, self.which)

@@ -1,7 +1,7 @@
 """Values between blocks: how they are passed as arguments, and how they are flattened to cross a stage boundary.
 
 A tensor, or a flat tuple of tensors, crosses unchanged. Any other nesting of tuples, lists and dicts is followed by one
-more tensor, which holds a JSON description of the structure:
+more tensor, which holds a JSON description of the structure as host data (`core/host_data.py`):
 
     (out, (h, c))   ->   out, h, c, b'heturun:["tuple", [["tensor"], ["tuple", [["tensor"], ["tensor"]]]]]'
 """
@@ -19,11 +19,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from pipeline.core.host_data import MARK, is_host_data
 from pipeline.errors import UserError
 
 Tensors = tuple[Tensor, ...]
 Call = Callable[[Any], Any]  # the previous block's result -> this block's result
-_MARK = b"heturun:"
 
 
 def caller(module: nn.Module, *, sequential: bool = False, function: Callable[..., Any] | None = None) -> Call:
@@ -83,17 +83,31 @@ def pack(value: Any, block: str) -> Tensors:
     if type(value) is tuple and len(value) != 1 and all(isinstance(each, Tensor) for each in value):
         return value
     leaves: list[Tensor] = []
-    text = _MARK + json.dumps(_describe(value, leaves, block)).encode()
-    return (*leaves, torch.tensor(list(text), dtype=torch.uint8, device=leaves[0].device if leaves else None))
+    description = _describe(value, leaves, block)
+    return (*leaves, to_host_data(description))
 
 
 def unpack(tensors: Tensors) -> Any:
     """The inverse of `pack`."""
-    if tensors and tensors[-1].dtype is torch.uint8 and tensors[-1].dim() == 1:
-        text = bytes(tensors[-1].tolist())
-        if text.startswith(_MARK):
-            return _rebuild(json.loads(text.removeprefix(_MARK)), iter(tensors))
+    if tensors and is_host_data(tensors[-1]):
+        return _rebuild(from_host_data(tensors[-1]), iter(tensors))
     return from_inputs(tensors)
+
+
+def to_host_data(value: Any) -> Tensor:
+    """Encode a JSON value as a tensor that stages and transports keep in host memory."""
+    text = MARK + json.dumps(value, separators=(",", ":")).encode()
+    return torch.frombuffer(bytearray(text + b" " * (-len(text) % 8)), dtype=torch.uint64)
+
+
+def from_host_data(tensor: Tensor) -> Any:
+    """The inverse of `to_host_data`. The result is cached, so it must not be modified."""
+    return _parse(tensor.cpu().numpy().tobytes())
+
+
+@lru_cache(maxsize=16)
+def _parse(text: bytes) -> Any:
+    return json.loads(text.removeprefix(MARK))
 
 
 def _describe(value: Any, leaves: list[Tensor], block: str) -> list[Any]:

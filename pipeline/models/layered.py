@@ -80,6 +80,10 @@ class LayeredModel:
         if self.reference_cut is not None and sum(self.reference_cut) != self.num_body:
             raise ValueError(f"{self.name}: cut {self.reference_cut} does not add up to {self.num_body} blocks")
 
+    def example_inputs(self) -> Tensors:
+        """Return the inputs whose dtypes and shapes, after the first dimension, identify the data in a profile."""
+        return self.sample(1)
+
     @property
     def num_body(self) -> int:
         """The number of blocks that are neither stem nor head."""

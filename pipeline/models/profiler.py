@@ -24,6 +24,7 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.autograd.graph import get_gradient_edge
 
 from pipeline.core.activation_compression import MIN_VALUES
+from pipeline.core.host_data import is_host_data
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs, pack, to_outputs, unpack, writable
 from pipeline.models.global_rng import kept_generators
@@ -59,7 +60,7 @@ def conditions_of(
     model: LayeredModel, *, batch: int, device: torch.device | str, autocast: torch.dtype | None = None
 ) -> Conditions:
     """Return the conditions of a measurement with these arguments."""
-    inputs = " ".join("x".join(map(str, tensor.shape[1:])) for tensor in model.sample(1))
+    inputs = " ".join("x".join(map(str, tensor.shape[1:])) for tensor in model.example_inputs())
     precision = str(autocast or torch.float32).removeprefix("torch.")
     return Conditions(model.name, batch, inputs, device_name(device), precision)
 
@@ -98,7 +99,7 @@ def profile_blocks(
     device, costs = torch.device(device), []
     clock = _synchronised_clock(clock, device)
     with kept_generators(device), scratch_blocks(model, device) as blocks:
-        tensors = tuple(tensor.to(device) for tensor in model.sample(batch))
+        tensors = tuple(tensor if is_host_data(tensor) else tensor.to(device) for tensor in model.sample(batch))
         for index, built in enumerate(blocks):
             block, module = model.blocks[index], _AsAStage(model, index, built).train()
             finish = loss if index == len(model.blocks) - 1 else None
@@ -290,7 +291,8 @@ def _forward(
     module: nn.Module, inputs: Tensors, autocast: torch.dtype | None, loss: Callable[[Tensors], Tensor] | None
 ) -> tuple[Tensors, Tensors]:
     """Return the block's outputs, and the roots of its backward: the same outputs, or their loss."""
-    with torch.autocast(inputs[0].device.type, dtype=autocast, enabled=autocast is not None):
+    device = next((each.device.type for each in inputs if not each.is_cpu), "cpu")  # a tape is always on the host
+    with torch.autocast(device, dtype=autocast, enabled=autocast is not None):
         outputs = module(*inputs)
         return outputs, outputs if loss is None else (loss(outputs),)
 

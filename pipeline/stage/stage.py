@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from pipeline.core.host_data import is_host_data
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs, is_differentiable, pack, to_outputs, unpack, writable
@@ -320,6 +321,8 @@ class Stage:
         return torch.autocast(self.device.type, dtype=self.options.amp)
 
     def _to_device(self, tensor: Tensor, local: Chunk) -> Tensor:
+        if is_host_data(tensor):
+            return tensor
         if local.first and self.options.channels_last and tensor.dim() == 4:
             return tensor.to(self.device, memory_format=torch.channels_last, non_blocking=True)
         return tensor.to(self.device, non_blocking=True)

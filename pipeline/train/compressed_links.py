@@ -50,10 +50,7 @@ def compressed(
         synchronize = partial(waiter.wait_stream, torch.cuda.current_stream(device), "a message to compress")
 
     def exact_inputs(tensors: Tensors) -> int:
-        if not isinstance(model, CutModel):
-            return 0
-        synchronize()
-        return count_data_tensors(model.recipe.batches, model.recipe.plan, tensors)
+        return count_data_tensors(model.recipe.plan, tensors) if isinstance(model, CutModel) else 0
 
     codec = ActivationCodec(compression, device=device, synchronize=synchronize)
     return CompressedTransport(inner, codec, peers=peers, exact_inputs=exact_inputs)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import Protocol
 
-from pipeline.transport.protocol import NEIGHBOUR_CHANNELS, Tensors, Transport
+from pipeline.transport.protocol import NEIGHBOUR_CHANNELS, Tensors, Transport, split_host_data, with_host_data
 
 
 class Codec(Protocol):
@@ -19,7 +19,7 @@ class Codec(Protocol):
 
 
 class CompressedTransport:
-    """Wraps `inner`. Tied parameters, their gradients, norms and batch indices pass unchanged.
+    """Wraps `inner`. Tied parameters, their gradients, norms, batch indices and host data pass unchanged.
 
     Args:
         peers: the workers with which messages are compressed; they must wrap their transports too.
@@ -52,12 +52,17 @@ class CompressedTransport:
         if self._is_encoded(to, channel):
             gradients = channel[0] == "G"
             exact = len(tensors) if self._lossless or not tensors else 0 if gradients else self._exact_inputs(tensors)
-            tensors = self._codec.encode(tensors, gradients=gradients, exact=exact)
+            tensors, host = split_host_data(tensors)
+            exact -= sum(index < exact for index in host)
+            tensors = with_host_data(self._codec.encode(tensors, gradients=gradients, exact=exact), host)
         self._inner.send(to, channel, microbatch, tensors)
 
     def recv(self, source: int, channel: str, microbatch: int) -> Tensors:
         message = self._inner.recv(source, channel, microbatch)
-        return self._codec.decode(message) if self._is_encoded(source, channel) else message
+        if not self._is_encoded(source, channel):
+            return message
+        message, host = split_host_data(message)  # encoding shortens no message, so the positions still hold
+        return with_host_data(self._codec.decode(message), host)
 
     def _is_encoded(self, peer: int, channel: str) -> bool:
         return peer in self._peers and channel[0] in NEIGHBOUR_CHANNELS

@@ -17,7 +17,15 @@ from typing import Any
 import torch
 
 from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
-from pipeline.transport.protocol import CHANNELS, HOST_CHANNELS, BaseTransport, Tensors, Transport
+from pipeline.transport.protocol import (
+    CHANNELS,
+    HOST_CHANNELS,
+    BaseTransport,
+    Tensors,
+    Transport,
+    split_host_data,
+    with_host_data,
+)
 from pipeline.transport.sender_thread import SenderThread
 
 
@@ -51,7 +59,9 @@ class StagedTransport(BaseTransport):
         if channel in HOST_CHANNELS:  # no copy to wait for
             self._send_when_copied(to, channel, microbatch, tensors, None)
             return
+        tensors, host = split_host_data(tensors)
         copies, event = self._to_host(tensors)
+        copies = with_host_data(copies, host)
         self._sends.append(self._sender.submit(partial(self._send_when_copied, to, channel, microbatch, copies, event)))
 
     def _send_when_copied(self, to: int, channel: str, microbatch: int, tensors: Tensors, event: Any) -> None:
@@ -86,12 +96,13 @@ class StagedTransport(BaseTransport):
         tensors = self._inner.recv(source, channel, microbatch)
         if channel in HOST_CHANNELS:
             return tensors
-        if self._inbound is None:
-            return tuple(tensor.to(self._device) for tensor in tensors)
-        return self._to_device(tensors)
+        tensors, host = split_host_data(tensors)
+        return with_host_data(self._to_device(tensors), host)
 
     def _to_device(self, tensors: Tensors) -> Tensors:
         """Copy on a side stream; the compute stream waits for the copy, and the host does not."""
+        if self._inbound is None:
+            return tuple(tensor.to(self._device) for tensor in tensors)
         current = torch.cuda.current_stream(self._device)
         received = []
         with torch.cuda.stream(self._inbound):

@@ -8,6 +8,7 @@ from queue import Empty, Queue
 import torch
 from torch import Tensor
 
+from pipeline.core.host_data import is_host_data
 from pipeline.transport.protocol import HOST_CHANNELS, BaseTransport, Tensors, WorkerId, channels_of
 
 Queues = dict[tuple[int, int, str], "Queue[tuple[int, Tensors]]"]
@@ -41,7 +42,7 @@ class LocalTransport(BaseTransport):
             raise self._who.wrong(source, channel, microbatch, number)
         if self._device is None or channel in HOST_CHANNELS:
             return tensors
-        return tuple(tensor.to(self._device) for tensor in tensors)
+        return tuple(tensor if is_host_data(tensor) else tensor.to(self._device) for tensor in tensors)
 
     def flush(self) -> None:
         return None

@@ -1,7 +1,8 @@
 """Tensors between GPUs over NCCL, launched in the order of `schedules/launch_order.py`.
 
     send       queues the message; nothing is launched
-    exchange   a header over Gloo tells the peer what is queued; then one batch launches all sends and receives
+    exchange   a header over Gloo tells the peer what is queued, and brings the messages' host data; then one batch
+               launches all sends and receives
     recv       lets the compute stream wait for the batch that brings the message
 
 Each pair of workers has one communicator and one stream. The host waits for headers only, never for a send.
@@ -34,6 +35,8 @@ from pipeline.transport.protocol import (
     dense,
     encode_layouts,
     layout_of,
+    split_host_data,
+    with_host_data,
 )
 
 HEADER_CHANNEL = "A"
@@ -52,6 +55,14 @@ class _QueuedMessage(NamedTuple):
     channel: str
     microbatch: int
     tensors: Tensors
+    host: dict[int, Tensor]
+
+
+class _AnnouncedMessage(NamedTuple):
+    channel: str
+    microbatch: int
+    layouts: tuple[Layout, ...]
+    host: dict[int, Tensor]
 
 
 class _LaunchedBatch(NamedTuple):
@@ -80,7 +91,7 @@ class NcclTransport(BaseTransport):
         if device.type == "cuda":
             self._streams = {peer: torch.cuda.Stream(device) for peer in peers}  # type: ignore[no-untyped-call]
         self._queued = defaultdict[int, list[_QueuedMessage]](list)
-        self._arriving = defaultdict[tuple[int, str], deque[tuple[int, Tensors, Any]]](deque)
+        self._arriving = defaultdict[tuple[int, str], deque[tuple[int, Tensors, dict[int, Tensor], Any]]](deque)
         self._headers_sent, self._headers_received = defaultdict[int, int](int), defaultdict[int, int](int)
         self._launched: deque[_LaunchedBatch] = deque()
         self.bytes_sent = 0
@@ -102,8 +113,9 @@ class NcclTransport(BaseTransport):
         if channel in HOST_CHANNELS:
             self._host.send(to, channel, microbatch, tensors)
         else:
+            tensors, host = split_host_data(tensors)
             on_device = tuple(dense(tensor.detach().to(self._device)) for tensor in tensors)
-            self._queued[to].append(_QueuedMessage(channel, microbatch, on_device))
+            self._queued[to].append(_QueuedMessage(channel, microbatch, on_device, host))
 
     def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
         sent = self._queued.pop(peer, []) if sends else []
@@ -112,31 +124,33 @@ class NcclTransport(BaseTransport):
         expected = list(self._receive_header(peer)) if receives else []
         outgoing = [tensor for message in sent for tensor in message.tensors]
         with self._on_stream_of(peer, after=outgoing):
-            incoming = [tuple(map(self._empty, layouts)) for _, _, layouts in expected]
+            incoming = [tuple(map(self._empty, message.layouts)) for message in expected]
             works = self._launch(peer, outgoing, [tensor for tensors in incoming for tensor in tensors])
             done = self._streams[peer].record_event() if self._streams else None
-        for (channel, microbatch, _), tensors in zip(expected, incoming, strict=True):
-            self._arriving[peer, channel].append((microbatch, tensors, done))
+        for (channel, microbatch, _, host), tensors in zip(expected, incoming, strict=True):
+            self._arriving[peer, channel].append((microbatch, tensors, host, done))
         self._launched.append(_LaunchedBatch(peer, works, sent))
         self._forget_finished()
 
     def _send_header(self, peer: int, messages: Sequence[_QueuedMessage]) -> None:
         numbers = [len(messages)]
-        for channel, microbatch, tensors in messages:
+        for channel, microbatch, tensors, host in messages:
             layouts = encode_layouts(tuple(map(layout_of, tensors)))
-            numbers += [self._channels.index(channel), microbatch, len(layouts), *layouts]
+            numbers += [self._channels.index(channel), microbatch, len(layouts), len(host), *layouts, *host]
         numbers += [0] * (-len(numbers) % HEADER_UNIT)
-        self._host.send(peer, HEADER_CHANNEL, self._headers_sent[peer], (torch.tensor(numbers),))
+        data = (tensor for message in messages for tensor in message.host.values())
+        self._host.send(peer, HEADER_CHANNEL, self._headers_sent[peer], (torch.tensor(numbers), *data))
         self._headers_sent[peer] += 1
 
-    def _receive_header(self, peer: int) -> Iterator[tuple[str, int, tuple[Layout, ...]]]:
-        (header,) = self._host.recv(peer, HEADER_CHANNEL, self._headers_received[peer])
+    def _receive_header(self, peer: int) -> Iterator[_AnnouncedMessage]:
+        header, *data = self._host.recv(peer, HEADER_CHANNEL, self._headers_received[peer])
         self._headers_received[peer] += 1
         count, *numbers = header.tolist()
         for _ in range(count):
-            channel, microbatch, length, *numbers = numbers
-            yield self._channels[channel], microbatch, decode_layouts(numbers[:length])
-            numbers = numbers[length:]
+            channel, microbatch, length, on_host, *numbers = numbers
+            host = {position: data.pop(0) for position in numbers[length : length + on_host]}
+            yield _AnnouncedMessage(self._channels[channel], microbatch, decode_layouts(numbers[:length]), host)
+            numbers = numbers[length + on_host :]
 
     def _empty(self, layout: Layout) -> Tensor:
         return torch.empty_strided(layout.shape, layout.stride, dtype=layout.dtype, device=self._device)
@@ -176,7 +190,7 @@ class NcclTransport(BaseTransport):
                 f"{self._who} needs {CHANNELS[channel[0]]} {microbatch} from {self._who.name(source)}, and no exchange "
                 "has launched it: NCCL needs programs of a PipelineSpec(ordered=True)"
             )
-        number, tensors, done = self._arriving[source, channel].popleft()
+        number, tensors, host, done = self._arriving[source, channel].popleft()
         if number != microbatch:
             raise self._who.wrong(source, channel, microbatch, number)
         if done is not None:
@@ -184,7 +198,7 @@ class NcclTransport(BaseTransport):
             current.wait_event(done)
             for tensor in tensors:
                 tensor.record_stream(current)
-        return tensors
+        return with_host_data(tensors, host)
 
     def _forget_finished(self) -> None:
         while self._launched and all(work.is_completed() for work in self._launched[0].works):

@@ -10,6 +10,7 @@ from typing import NamedTuple, Protocol
 import torch
 from torch import Tensor
 
+from pipeline.core.host_data import is_host_data
 from pipeline.errors import PeerLost, PeerOverdue
 
 Tensors = tuple[Tensor, ...]
@@ -26,7 +27,7 @@ NEIGHBOUR_CHANNELS = "AG"  # with interleaving, each lap round the workers has i
 HOST_CHANNELS = frozenset("NC")  # values for control flow: in host memory at both ends, whatever the device
 DTYPES: tuple[torch.dtype, ...] = (
     torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.int32, torch.int16, torch.int8,
-    torch.uint8, torch.bool,
+    torch.uint8, torch.bool, torch.uint64,
 )  # fmt: skip
 
 
@@ -43,6 +44,7 @@ class Transport(Protocol):
     """Carries messages of tensors between the workers of one pipeline.
 
     Messages of one (source, destination, channel) arrive in order. Sends never block; receives have a deadline.
+    Host data (`core/host_data.py`) is in host memory at both ends, and never on a device in between.
     """
 
     bytes_sent: int
@@ -118,6 +120,18 @@ def dense(tensor: Tensor) -> Tensor:
     if tensor.is_contiguous() or (tensor.dim() == 4 and tensor.is_contiguous(memory_format=torch.channels_last)):
         return tensor
     return tensor.contiguous()
+
+
+def split_host_data(tensors: Tensors) -> tuple[Tensors, dict[int, Tensor]]:
+    """Return a message without its host data, and the host data by position."""
+    host = {index: tensor for index, tensor in enumerate(tensors) if is_host_data(tensor)}
+    return tuple(tensor for index, tensor in enumerate(tensors) if index not in host), host
+
+
+def with_host_data(tensors: Tensors, host: Mapping[int, Tensor]) -> Tensors:
+    """Invert `split_host_data`."""
+    rest = iter(tensors)
+    return tuple(host[index] if index in host else next(rest) for index in range(len(tensors) + len(host)))
 
 
 def encode_layouts(layouts: tuple[Layout, ...]) -> list[int]:

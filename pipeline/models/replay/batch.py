@@ -2,93 +2,119 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+import json
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from pipeline.core.host_data import is_host_data
 from pipeline.errors import UserError
-from pipeline.models.boundary import Tensors
+from pipeline.models.boundary import Tensors, from_host_data, to_host_data
 from pipeline.models.labels import IGNORE_INDEX, as_targets
+from pipeline.models.replay.rows import LONGEST_SHAPE, Rows
+from pipeline.models.replay.structure import Described, Known, Node, rebuild
 
 Loss = Callable[[Any, Any], Any]  # (model, batch) -> a scalar mean, or (that, {name: mean})
-_TENSOR = object()
 _LABEL_KEYS = ("label", "labels")
 
 
+class FlatBatch(NamedTuple):
+    """A batch's structure, and the path and the value of each of its tensors; see `Described`."""
+
+    tree: Node
+    paths: list[str]
+    tensors: Tensors
+
+
 class BatchFormat:
-    """The structure of the example batch: nested dicts, tuples and lists of tensors and constants.
+    """Converts batches to flat tensors and back.
+
+    A batch whose structure, such as the length of a list or a number, differs from the example's is followed by one
+    more tensor, which describes it as host data.
 
     Attributes:
         example: the example's tensors.
     """
 
     def __init__(self, example: Any) -> None:
-        found: list[Tensor] = []
-        self._structure = _structure_of(example, found)
-        if not found:
+        self._known = Known()
+        found = Described(example, self._known)
+        self._known.learning = False
+        if not found.tensors:
             raise UserError(
                 f"the example is {example!r:.60}; give a batch of tensors, such as a dict or (input, label)"
             )
-        self.example: Tensors = tuple(tensor.detach().cpu() for tensor in found)
+        self.example: Tensors = tuple(tensor.detach().cpu() for tensor in found.tensors)
+        self._tree, self._paths = found.tree, found.paths
+        self._text = json.dumps(found.tree)  # unlike the tree, it tells 1 from 1.0 and True
+        self._read: Callable[[int], Any] = lambda size: None
+        self._samples: dict[int, Tensors] = {}
+
+    def with_samples(self, read: Callable[[int], Any]) -> BatchFormat:
+        """Return this format with a source for `sample`: size -> a real batch, or None if it has none of that size."""
+        twin = copy.copy(self)
+        twin._read, twin._samples = read, {}
+        return twin
 
     def flatten(self, batch: Any) -> Tensors:
-        """Return a batch's tensors in the order of the example's.
+        """Return a batch's tensors, and its structure unless that is the example's.
 
         Raises:
-            UserError: it has other keys or constants than the example.
+            UserError: it is of another kind than the example, or holds a value that cannot be described.
         """
-        found: list[Tensor] = []
-        structure = _structure_of(batch, found)
-        if structure != self._structure:
+        found = Described(batch, self._known)
+        if json.dumps(found.tree) == self._text:
+            return tuple(found.tensors)
+        if set(found.paths).isdisjoint(self._paths):
             raise UserError(
-                f"a batch is {_shown(structure)}, but the first was {_shown(self._structure)}; give `collate` a "
-                "function that returns the same keys every time, with tensors for all values that change"
+                f"a batch has {_shown(found.paths)}, but the first had {_shown(self._paths)}; give batches of one form"
             )
-        return tuple(found)
+        return (*found.tensors, to_host_data([found.tree, found.paths]))
 
     def unflatten(self, tensors: Tensors) -> Any:
-        """Return the batch of these tensors."""
-        return _filled(self._structure, iter(tensors))
+        """The inverse of `flatten`."""
+        flat = self.parse(tensors)
+        return self.build(flat.tree, flat.tensors)
+
+    def parse(self, tensors: Tensors) -> FlatBatch:
+        """Separate a result of `flatten` into the batch's structure and its tensors."""
+        if is_host_data(tensors[-1]):
+            tree, paths = from_host_data(tensors[-1])
+            return FlatBatch(tree, paths, tensors[:-1])
+        return FlatBatch(self._tree, self._paths, tensors)
+
+    def build(self, tree: Node, tensors: Tensors) -> Any:
+        """Return the batch of this structure and these tensors."""
+        return rebuild(tree, tensors.__getitem__, self._known)
 
     def sample(self, size: int) -> Tensors:
-        """Return the example with its samples repeated to `size`, or to a multiple of it if it cannot be split."""
-        sizes = [len(tensor) for tensor in self.example if tensor.dim()]
-        if len(set(sizes)) == 1:
-            rows = [index % sizes[0] for index in range(size)]
-            return tuple(tensor[rows] if tensor.dim() else tensor.clone() for tensor in self.example)
-        times = -(-size // min(sizes, default=1))  # for example the flattened patches of all images
-        return tuple(torch.cat([tensor] * times) if tensor.dim() else tensor.clone() for tensor in self.example)
+        """Return a flat batch of `size` samples on the CPU, the same at every call.
+
+        Without real data, the example's samples are repeated; if they cannot be told apart, it is the example itself.
+        """
+        if size not in self._samples:
+            real = self._read(size)
+            flat = self._repeated(size) if real is None else self.flatten(real)
+            self._samples[size] = tuple(tensor.detach().cpu() for tensor in flat)
+        return tuple(tensor.clone() for tensor in self._samples[size])
+
+    def _repeated(self, size: int) -> Tensors:
+        rows = Rows(self.unflatten(self.example))
+        found = rows.samples()
+        if found is None or not found.divisible or not found.count:
+            return self.example
+        if found.count > LONGEST_SHAPE and any(each.shape == (found.count,) * 2 for each in self.example):
+            return self.example  # the rows may be nodes, and this their adjacency matrix
+        return self.flatten(rows.select(found.count, [index % found.count for index in range(size)]))
 
 
-def _structure_of(value: Any, found: list[Tensor]) -> Any:
-    if isinstance(value, Tensor):
-        found.append(value)
-        return _TENSOR
-    if isinstance(value, Mapping):
-        sorted_items = {key: _structure_of(value[key], found) for key in sorted(value, key=str)}
-        return {key: sorted_items[key] for key in value}
-    if isinstance(value, tuple | list):
-        items = [_structure_of(each, found) for each in value]
-        return type(value)(*items) if hasattr(value, "_make") else tuple(items)
-    return value
-
-
-def _filled(structure: Any, tensors: Iterator[Tensor]) -> Any:
-    if isinstance(structure, dict):
-        sorted_items = {key: _filled(structure[key], tensors) for key in sorted(structure, key=str)}
-        return {key: sorted_items[key] for key in structure}
-    if isinstance(structure, tuple):
-        items = [_filled(each, tensors) for each in structure]
-        return type(structure)(*items) if hasattr(structure, "_make") else tuple(items)
-    return next(tensors) if structure is _TENSOR else structure
-
-
-def _shown(structure: Any) -> str:
-    return repr(structure).replace(repr(_TENSOR), "tensor")[:200]
+def _shown(paths: list[str]) -> str:
+    return f"tensors at {', '.join(f'batch{path}' for path in dict.fromkeys(paths)):.100}" if paths else "no tensors"
 
 
 def input_and_label(model: nn.Module, batch: Any) -> tuple[Any, Any] | None:

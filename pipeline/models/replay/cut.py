@@ -11,6 +11,7 @@ from typing import Any
 from torch import nn
 
 from pipeline.errors import UserError
+from pipeline.models.boundary import Tensors
 from pipeline.models.global_rng import seeded
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.replay.batch import BatchFormat, Loss, default_loss
@@ -30,6 +31,9 @@ class CutModel(LayeredModel):
     """
 
     recipe: Recipe
+
+    def example_inputs(self) -> Tensors:
+        return self.recipe.batches.example
 
 
 def cut(
@@ -52,7 +56,7 @@ def cut(
     if stored is None and (on_meta := first_on_meta(model)) is not None:
         raise UserError(f"{on_meta} is on the meta device; give init=, a hub name, a directory or a safetensors file")
     template = (copy_modules(model, alias) if stored is None else with_stand_ins(model, stored)).train()
-    batches, loss = BatchFormat(example), loss or default_loss
+    batches, loss = example if isinstance(example, BatchFormat) else BatchFormat(example), loss or default_loss
     with nullcontext() if stored is None else _without_weights(model), seeded(0):
         plan = make_plan(template, batches, loss)
         if check:

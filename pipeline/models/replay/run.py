@@ -16,7 +16,7 @@ from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_
 from torch.utils.weak import WeakIdKeyDictionary
 
 from pipeline.errors import UserError
-from pipeline.models.boundary import Tensors
+from pipeline.models.boundary import Tensors, from_host_data, to_host_data
 from pipeline.models.replay import tape
 from pipeline.models.replay.batch import BatchFormat, Loss, loss_and_metrics
 from pipeline.models.replay.plan import Origin, Plan
@@ -56,12 +56,11 @@ def travels_everywhere(tensor: Tensor) -> bool:
     return not (tensor.is_floating_point() or tensor.is_complex() or tensor.dtype is torch.uint8)
 
 
-def count_data_tensors(batches: BatchFormat, plan: Plan, outputs: Tensors) -> int:
+def count_data_tensors(plan: Plan, outputs: Tensors) -> int:
     """Return how many of a stage's outputs, from the first, are not computed: the tape, the batch and buffers."""
-    common = sum(map(travels_everywhere, batches.example))
-    first_results = len(batches.example) - common + len(plan.shared_buffers)  # see `Run._inputs`
-    _, numbers = tape.from_tensor(outputs[0])
-    return 1 + common + sum(1 for number in numbers if number < first_results)
+    _, numbers, (_, _, everywhere) = from_host_data(outputs[0])
+    first_results = everywhere.count(False) + len(plan.shared_buffers)  # see `Run._inputs`
+    return 1 + sum(everywhere) + sum(1 for number in numbers if number < first_results)
 
 
 class Run(TorchFunctionMode):
@@ -92,36 +91,41 @@ class Run(TorchFunctionMode):
     def __call__(self, batches: BatchFormat, loss: Loss, inputs: Tensors) -> Tensors:
         """Return the next stage's inputs; on the last stage, the loss and the further metrics.
 
-        The first stage takes the batch's tensors. Later ones take the tape, the inputs that travel everywhere, and the
-        tensors that are still needed.
+        The first stage takes the flat batch. Later ones take the tape, which also describes the batch, the inputs that
+        travel everywhere, and the tensors that are still needed.
         """
-        everywhere = [travels_everywhere(tensor) for tensor in batches.example]
         if self._is_first:
-            common = [tensor for tensor, travels in zip(inputs, everywhere, strict=True) if travels]
+            tree, paths, given = batches.parse(inputs)
+            everywhere = [travels_everywhere(tensor) for tensor in given]
+            common = [tensor for tensor, travels in zip(given, everywhere, strict=True) if travels]
         else:
-            events, numbers = tape.from_tensor(inputs[0])
-            common, rest = list(inputs[1 : 1 + sum(everywhere)]), inputs[1 + sum(everywhere) :]
+            events, numbers, (tree, paths, everywhere) = from_host_data(inputs[0])
+            given, common, rest = (), list(inputs[1 : 1 + sum(everywhere)]), inputs[1 + sum(everywhere) :]
             self._events, self._received = list(events), dict(zip(numbers, rest, strict=True))
         try:
-            tracked = iter(self._inputs([] if not self._is_first else _without(inputs, everywhere)))
+            tracked = iter(self._inputs(given, {n: path for n, path in enumerate(paths) if not everywhere[n]}))
             copies = (tensor.clone() for tensor in common)  # the forward may write to them, on every stage
-            batch = batches.unflatten(tuple(next(copies if travels else tracked) for travels in everywhere))
+            batch = batches.build(tree, tuple(next(copies if travels else tracked) for travels in everywhere))
             with self, _intercepting(self._call_unit):
                 result = loss(self._shell.model, batch)
             return self._finish(result)
         except _Leave:
             numbers, device = sorted(self._outgoing), self._shell.device
             sent = (self._outgoing[number].to(device) for number in numbers)
-            return (tape.to_tensor([self._events, numbers], device), *common, *sent)
+            return (to_host_data([self._events, numbers, [tree, paths, everywhere]]), *common, *sent)
 
-    def _inputs(self, given: Sequence[Tensor]) -> Sequence[Tensor]:
-        """Run the first event, whose results are the floating-point inputs and the shared buffers."""
+    def _inputs(self, given: Tensors, paths: dict[int, str]) -> Sequence[Tensor]:
+        """Run the first events, whose results are the inputs with the indices in `paths`, and the shared buffers.
+
+        An input's event is named after its path, so the plan says where it is read however long the batch's lists are.
+        """
+        inputs = [self._event(f"batch{path}", None, (), partial(given.__getitem__, n)) for n, path in paths.items()]
         homes = [name.rpartition(".") for name in self._plan.shared_buffers]
         buffers = [(self._shell.model.get_submodule(path)._buffers, name) for path, _, name in homes]
-        inputs, values = self._event("input", None, (), lambda: (given, [held[name] for held, name in buffers]))
+        values = self._event("buffers", None, (), lambda: [held[name] for held, name in buffers])
         for (held, name), value in zip(buffers, values, strict=True):
             held[name] = value
-        return list(inputs)
+        return inputs
 
     def _finish(self, result: Any) -> Tensors:
         arguments = list(tape.leaves(result))
@@ -301,10 +305,6 @@ class Run(TorchFunctionMode):
         if received is not None:
             target.copy_(received if needs_grad else received.detach())
         self._track(target, origin, real=received is not None)
-
-
-def _without(tensors: Tensors, dropped: Sequence[bool]) -> list[Tensor]:
-    return [tensor for tensor, drop in zip(tensors, dropped, strict=True) if not drop]
 
 
 @contextmanager

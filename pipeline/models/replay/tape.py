@@ -9,9 +9,7 @@ are recorded by name, and looked up only among those that this process has trace
 from __future__ import annotations
 
 import dataclasses
-import json
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
-from functools import lru_cache
 from typing import Any
 
 import torch
@@ -123,19 +121,3 @@ class Unavailable:
 
 def dtype_name(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
-
-
-def to_tensor(value: Description, device: torch.device) -> Tensor:
-    """Encode a tape as a uint8 tensor, which travels with the activations."""
-    text = bytearray(json.dumps(value, separators=(",", ":")).encode())
-    return torch.frombuffer(text, dtype=torch.uint8).to(device, non_blocking=True)
-
-
-def from_tensor(tensor: Tensor) -> Description:
-    """Decode a tape. The result is cached, so it must not be modified."""
-    return _parse(tensor.cpu().numpy().tobytes())
-
-
-@lru_cache(maxsize=16)
-def _parse(text: bytes) -> Description:
-    return json.loads(text)

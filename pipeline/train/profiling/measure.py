@@ -127,7 +127,7 @@ def device_passes(settings: Settings, task: Task, device: torch.device, host: st
     once = _one_pass(settings, task, device)
     passes = measure_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
     conditions = conditions_of(task.model, batch=microbatch_size(settings), device=device, autocast=AMP[settings.amp])
-    dtypes = tuple(str(tensor.dtype).removeprefix("torch.") for tensor in task.model.sample(1))
+    dtypes = tuple(str(tensor.dtype).removeprefix("torch.") for tensor in task.model.example_inputs())
     optional = {
         name: getattr(task.train, name, None) for name in ("num_classes", "vocab_size", "places")
     }  # all optional
