@@ -319,7 +319,7 @@ class Pipeline:
         with self._call():
             if self._started is not None:
                 self._between_passes("load").agree("load")
-            self._resume = self._checkpoints.read(Path(directory).expanduser(), scheduler)
+            self._resume = self._checkpoints.read(Path(directory).expanduser(), scheduler, pipelines=self.num_pipelines)
             if self._started is not None:
                 self._load_state()
 

@@ -13,8 +13,9 @@ from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from pipeline.core.log import get_logger
 from pipeline.errors import UserError, attempt
 from pipeline.settings import Settings
 from pipeline.stage.optim.bound import MEMBER_LISTS
@@ -22,8 +23,11 @@ from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train.checkpointing.directory import checkpoints, find_latest
 from pipeline.train.checkpointing.json_state import decode, encode
 from pipeline.train.checkpointing.resume import ResumeState, find_resume_state
+from pipeline.train.lr.user_scheduler import same_schedule
 from pipeline.train.stepped import LOOP_STATE, SteppedTrainer
 from pipeline.train.user_optimizer import UserOptimizerState, check_same_optimizer
+
+logger = get_logger(__name__, rank_zero_only=True)
 
 
 class LoopCheckpoints:
@@ -55,7 +59,7 @@ class LoopCheckpoints:
                 "run with pipe.load, or give another directory"
             )
 
-    def read(self, directory: Path, scheduler: LRScheduler | None) -> ResumeState:
+    def read(self, directory: Path, scheduler: LRScheduler | None, *, pipelines: int) -> ResumeState:
         """Restore the scheduler and the optimiser's groups from the newest checkpoint, and return that.
 
         Raises:
@@ -66,7 +70,8 @@ class LoopCheckpoints:
         if find_latest(directory) is None:
             raise UserError(f"pipe.load: there is no checkpoint in {directory}; give a directory of pipe.save")
         resume = find_resume_state(str(directory), self._settings, samples=None)
-        states = dcp.read_values(resume.folder)["states"]
+        values = dcp.read_values(resume.folder)
+        states = values["states"]
         check_same_optimizer(states, self._optimizer, folder=resume.folder)
         if scheduler is not None:
             stored = states.get(LOOP_STATE, {})
@@ -74,6 +79,17 @@ class LoopCheckpoints:
                 raise UserError(
                     f"pipe.load: {resume.folder} was saved with {stored.get('class', 'no scheduler')}, not with "
                     f"{type(scheduler).__name__}; give pipe.save and pipe.load the same scheduler="
+                )
+            if not isinstance(scheduler, ReduceLROnPlateau) and values["pipelines"] != pipelines:
+                logger.warning(
+                    f"warning: pipe.load: {resume.folder} was saved on {values['pipelines']} pipeline(s), this job has "
+                    f"{pipelines}; the scheduler keeps its stored size and step count, although an epoch may have "
+                    "another number of steps now; to size it anew, load without scheduler= and step it to the position"
+                )
+            elif _is_resized(scheduler, stored["state"]):
+                logger.warning(
+                    f"warning: pipe.load: the script's {stored['class']} has other arguments than that of "
+                    f"{resume.folder}, which replace them; to keep the script's, load without scheduler="
                 )
             scheduler.load_state_dict(decode(stored["state"], like=scheduler.state_dict()))
         optimizer = self._optimizer.optimizer
@@ -86,6 +102,12 @@ class LoopCheckpoints:
         from pipeline.train.checkpointing import dcp
 
         return dcp.read_weights(resume.folder)
+
+
+def _is_resized(scheduler: LRScheduler, stored: Any) -> bool:
+    """Return whether a scheduler differs from an encoded state; only of torch's own is it known what is progress."""
+    known = type(scheduler).__module__ == LRScheduler.__module__ and not isinstance(scheduler, ReduceLROnPlateau)
+    return known and not same_schedule(stored, encode(scheduler.state_dict()))
 
 
 @contextmanager

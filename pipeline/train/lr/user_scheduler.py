@@ -4,26 +4,54 @@ Before update n, counted from 0 over the whole job, the scheduler has made n ste
 pipelines take more batches, n follows the position in the data, so that all replicas are at the same point of the
 schedule and reach its end together. `ReduceLROnPlateau` steps after each validation instead, on all ranks with the same
 loss.
+
+A resume may change the run's length in updates: with other epochs, pipelines or accumulation. The scheduler then goes
+on at the job's position in the data:
+
+    the script has sized it anew      the script's scheduler is stepped to that position
+    it is the same as before          the stored one continues, with as many steps per epoch as before
 """
 
 from __future__ import annotations
 
 import json
+import zlib
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
-from typing import Any
+from fractions import Fraction
+from functools import cached_property
+from typing import Any, NamedTuple
 
-from torch.optim.lr_scheduler import OneCycleLR, ReduceLROnPlateau
+from torch.optim.lr_scheduler import CosineAnnealingLR, OneCycleLR, ReduceLROnPlateau
 
+from pipeline.core.log import get_logger
+from pipeline.data.sampler import ENDLESS
 from pipeline.errors import UserError
 from pipeline.stage.optim.bound import BoundOptimizer
 from pipeline.train.checkpointing.json_state import decode, encode
 from pipeline.train.plan import RunPlan, Task
 from pipeline.train.stateful import Stateful, ValuesOnly
 
+logger = get_logger(__name__, rank_zero_only=True)
+
 STATE_PREFIX = "plateau "  # prefix of the keys that carry a rank's plateau state through the sum
 PLATEAU_FIELDS = ("last_epoch", "best", "num_bad_epochs", "cooldown_counter")
 REMEMBERED_RATES = 256  # the log asks for the rates of recent updates only
+SCHEDULED_OPTIONS = ("lr", "initial_lr", "max_lr", "min_lr", "momentum", "betas", "max_momentum", "base_momentum")
+PROGRESS_FIELDS = ("last_epoch", "_step_count", "_last_lr", "T_cur", "T_i", "_is_initial", "_get_lr_called_within_step")
+RATE_FIELDS = ("base_lrs", "max_lrs")
+PROBED_STEPS = sorted({int(1.1**power) for power in range(150)})  # at which a scheduler's functions are compared
+
+
+class Pace(NamedTuple):
+    """A scheduler makes `steps` steps in `updates` updates, counted from the update `first`."""
+
+    first: int = 0
+    steps: int = 1
+    updates: int = 1
+
+    def steps_before(self, update: int) -> int:
+        return (update - self.first) * self.steps // self.updates
 
 
 class UserLRScheduler(ValuesOnly):
@@ -52,7 +80,15 @@ class UserLRScheduler(ValuesOnly):
         self._step_schedule, self._means, self._add_up = plan.step_schedule, task.criterion.means, add_up
         self._guard = guard
         self._update = 0  # the update that the groups' rates are for
+        self._steps, self._pace = 0, Pace()  # of the scheduler
         self._rates: dict[int, float] = {}
+        schedule, stored = plan.step_schedule, {} if plan.resume is None else plan.resume.settings
+        self._length = [schedule.updates_per_epoch, schedule.epochs, schedule.max_updates]
+        self._stored_length = [stored.get("epochs"), stored.get("max_steps")]  # for checkpoints that record no other
+        self._is_endless, self._has_reported = task.train.size == ENDLESS, False
+        self._is_new = all(getattr(each, "last_epoch", 0) <= 0 for each in _nested(self._scheduler))
+        groups = [{key: each[key] for key in SCHEDULED_OPTIONS if key in each} for each in self._optimizer.param_groups]
+        self._as_built = encode(self._scheduler), encode(groups)
         self.stateful: list[Stateful] = [] if self._scheduler is None else [self]
         if isinstance(self._scheduler, ReduceLROnPlateau) and not plan.step_schedule.validate_every:
             raise UserError("ReduceLROnPlateau follows the validation loss, and this run has none; give val=")
@@ -68,7 +104,7 @@ class UserLRScheduler(ValuesOnly):
         return self._rates.get(update, self._group_rates()[0])
 
     def advance(self, updates: int) -> None:
-        """Step the scheduler until it has made one step for each of `updates` updates.
+        """Step the scheduler until it has made the steps of `updates` updates.
 
         Raises:
             UserError: the schedule ends before the run does.
@@ -77,17 +113,19 @@ class UserLRScheduler(ValuesOnly):
         if scheduler is None or isinstance(scheduler, ReduceLROnPlateau):
             return
         if isinstance(scheduler, OneCycleLR):
-            needed = scheduler.last_epoch + self._step_schedule.total_updates - self._update
+            needed = scheduler.last_epoch + self._pace.steps_before(self._step_schedule.total_updates) - self._steps
             if needed > scheduler.total_steps:
                 raise UserError(
                     f"OneCycleLR has total_steps={scheduler.total_steps}, but this run takes it to step {needed}; "
                     f"give total_steps={needed}, or fewer epochs or max_steps"
                 )
         with self._guard:
-            while self._update < updates:
-                self._remember(self._update)
-                scheduler.step()
-                self._update += 1
+            for update in range(self._update, updates + 1):
+                while self._steps < self._pace.steps_before(update):
+                    scheduler.step()
+                    self._steps += 1
+                self._update = update
+                self._remember(update)
 
     def after_validation(self, batches: int, sums: dict[str, float]) -> str:
         """Pass in this rank's validation sums; a collective. Return a message if the learning rate falls, else ""."""
@@ -118,10 +156,91 @@ class UserLRScheduler(ValuesOnly):
         if len(self._rates) > REMEMBERED_RATES:
             del self._rates[next(iter(self._rates))]
 
+    @cached_property
+    def _functions(self) -> int | None:
+        """A checksum of the values of a `LambdaLR`'s functions, which its state does not hold; None without any."""
+        functions = [function for each in _nested(self._scheduler) for function in getattr(each, "lr_lambdas", ())]
+        values = [_probe(function, step) for function in functions for step in PROBED_STEPS]
+        return zlib.crc32(" ".join(values).encode()) if functions else None
+
     def values(self) -> dict[str, Any]:
-        return {} if self._scheduler is None else {"update": self._update, "state": encode(self._scheduler)}
+        if self._scheduler is None:
+            return {}
+        progress = {"update": self._update, "steps": self._steps, "pace": list(self._pace)}
+        return {**progress, "length": self._length, "functions": self._functions, "state": encode(self._scheduler)}
 
     def load(self, tensors: Mapping[str, Any], values: Mapping[str, Any]) -> None:
-        if values:
-            self._update = values["update"]
-            decode(values["state"], like=self._scheduler)
+        if not values:
+            return
+        self._update, self._steps = values["update"], values.get("steps", values["update"])
+        self._pace = Pace(*values.get("pace", ()))
+        decode(values["state"], like=self._scheduler)
+        schedule = self._step_schedule
+        estimated = round(schedule.updates_per_epoch * Fraction(schedule.made, max(1, schedule.made - schedule.shift)))
+        length = list(values.get("length", [estimated, *self._stored_length]))
+        trains = schedule.start < schedule.total_batches
+        if trains and length != self._length and not isinstance(self._scheduler, ReduceLROnPlateau):
+            self._follow_new_length(values, updates_per_epoch=length[0])
+
+    def _follow_new_length(self, values: Mapping[str, Any], *, updates_per_epoch: int) -> None:
+        """Bring the scheduler to the job's position in the data, in a run that had `updates_per_epoch` so far."""
+        schedule, (state, groups) = self._step_schedule, self._as_built
+        by_updates = schedule.total_updates == schedule.max_updates  # its size may be that of max_steps
+        functions = values.get("functions", self._functions if by_updates else None)
+        resized = self._is_new and (not same_schedule(values["state"], state) or functions != self._functions)
+        if resized:
+            decode(state, like=self._scheduler)
+            for group, options in zip(self._optimizer.param_groups, decode(groups), strict=True):
+                group.update(options)
+            vars(self._optimizer)["_opt_called"] = True  # else torch warns of a step before the optimiser's
+            self._steps, self._pace = 0, Pace(0 if self._is_endless else schedule.shift)
+        elif updates_per_epoch != schedule.updates_per_epoch and not by_updates:
+            ratio = Fraction(self._pace.steps * updates_per_epoch, self._pace.updates * schedule.updates_per_epoch)
+            self._pace = Pace(schedule.shift, ratio.numerator, ratio.denominator)
+        self.advance(self._update)
+        if not self._has_reported:  # a replica's own checkpoint is loaded after the shared one
+            self._has_reported = True
+            self._report(resized=resized, unsure=by_updates and updates_per_epoch != schedule.updates_per_epoch)
+
+    def _report(self, *, resized: bool, unsure: bool) -> None:
+        scheduler, last = self._scheduler, self._pace.steps_before(self._step_schedule.total_updates)
+        which = f"the {'script' if resized else 'checkpoint'}'s {type(scheduler).__name__}"
+        course = f"{which} continues at its step {self._steps}, and this run takes it to step {last}"
+        if isinstance(scheduler, CosineAnnealingLR) and last > scheduler.T_max + 1:
+            logger.warning(
+                f"warning: {course}; after T_max={scheduler.T_max} the scheduler raises the rate again; size it for "
+                "epochs x ceil(samples / global batch) steps"
+            )
+        elif unsure:
+            logger.warning(
+                "warning: the global batch has changed in a run that ends at max_steps, so the scheduler cannot "
+                f"follow both the data and the updates: {course}; check that this fits its size"
+            )
+        elif resized or self._pace.steps != self._pace.updates:
+            logger.info(f"at the job's position in the data, {course}")
+
+
+def same_schedule(one: Any, other: Any) -> bool:
+    """Return whether two encoded schedulers, or their states, are equal but for their progress and their base rates."""
+    return bool(_without_progress(one) == _without_progress(other))
+
+
+def _without_progress(encoded: Any) -> Any:
+    if not isinstance(encoded, list | tuple):
+        return encoded
+    if len(encoded) == 2 and encoded[0] == "dict":
+        ignored = (*PROGRESS_FIELDS, *RATE_FIELDS)
+        return {str(key): _without_progress(value) for key, value in encoded[1] if key not in ignored}
+    return [_without_progress(each) for each in encoded]
+
+
+def _nested(scheduler: Any) -> list[Any]:
+    """Return a scheduler and all that it wraps."""
+    return [scheduler, *(each for part in getattr(scheduler, "_schedulers", ()) for each in _nested(part))]
+
+
+def _probe(function: Callable[[int], float], step: int) -> str:
+    try:
+        return f"{float(function(step)):.9g}"
+    except Exception as error:  # it need not be defined after the end of the run
+        return type(error).__name__
