@@ -14,12 +14,14 @@ CHECKPOINT_DIRECTORY = "checkpoint directory"  # key under which the workers pub
 
 
 def resumes_own_checkpoint(environment: Mapping[str, str], checkpoint: str | None, resume: str | None) -> bool:
-    """Return whether a restarted job acts as if a bare --resume were given. `--resume DIR` holds until it has saved.
+    """Return whether a restarted job acts as if a bare --resume were given.
+
+    A job that resumes from another directory keeps that option, and finds its own checkpoints as a requeued job does.
 
     >>> resumes_own_checkpoint({VARIABLE: '{"ck": false}'}, "ck", None)
     True
     >>> resumes_own_checkpoint({VARIABLE: '{"ck": false}'}, "ck", "older"), resumes_own_checkpoint({}, "ck", None)
     (False, False)
     """
-    saved = json.loads(environment.get(VARIABLE, "{}"))
-    return str(checkpoint) in saved and (resume is None or bool(saved[str(checkpoint)]))
+    saved = json.loads(environment.get(VARIABLE, "{}")).get(str(checkpoint))
+    return saved is not None and (resume is None or (saved and resume == checkpoint))

@@ -19,6 +19,7 @@ from torch import Tensor
 from pipeline.core.log import get_logger
 from pipeline.core.stateless_rng import draw
 from pipeline.data.loader import Key, Samples
+from pipeline.datasets.streams import StreamReader
 from pipeline.errors import UserError
 
 logger = get_logger(__name__)
@@ -31,6 +32,7 @@ class Split:
     Attributes:
         places: the number of parallel streams for truncated BPTT, whose samples are read in order; 0 to shuffle.
         stream: whether the samples come from an iterable data set, and so are read in order by the training process.
+        reader: the reader of that iterable data set.
     """
 
     inputs: Samples
@@ -41,6 +43,7 @@ class Split:
     sequence_length: int | None = None
     places: int = 0
     stream: bool = False
+    reader: StreamReader | None = None
 
 
 @dataclass(frozen=True)

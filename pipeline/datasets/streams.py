@@ -4,17 +4,22 @@
     pipeline 0    0 1 . . 4 5 . . 8 9           . read and skipped
     pipeline 1    . . 2 3 . . 6 7 . .
 
-Every reader iterates over the whole stream under the same seeds, and a resumed run skips to its position.
+Every reader iterates over the whole stream under the same seeds, and a resumed run skips to its position. A stream
+with `state_dict` and `load_state_dict` skips only from a bookmark: a state that was taken a little earlier.
 """
 
 from __future__ import annotations
 
 import sys
+import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from copy import deepcopy
+from time import perf_counter
+from typing import Any, NamedTuple
 
 import numpy as np
+import torch
 from PIL.Image import Image
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
@@ -30,6 +35,20 @@ WINDOW_BYTES = 64 << 20  # of recent samples, at first
 VALIDATION_BYTES = 2 << 30  # the most that a validation stream may hold
 _SAMPLE_BYTES = 4096  # the least that a sample is taken to cost
 _END = object()
+BOOKMARK_EVERY = 8  # samples, at least
+BOOKMARK_SHARE = 0.02  # of the time, at most
+BOOKMARKS = 4  # that are kept, since a reader may be ahead of the job
+CHECKED_SAMPLES = 4
+
+
+class Bookmark(NamedTuple):
+    """A stream's `state_dict` before the sample `next` of an epoch, and the checksums of the samples that follow."""
+
+    epoch: int
+    next: int
+    passes: int
+    state: Any
+    following: list[int]
 
 
 def is_stream(data: Any) -> bool:
@@ -58,6 +77,12 @@ class StreamReader:
         self._epoch = self._next = self._passes = 0
         self._recent: deque[tuple[Any, int]] = deque()  # the samples before `_next`, with their bytes
         self._bytes, self._most_bytes = 0, WINDOW_BYTES
+        self._stateful: Any = stream if hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict") else None
+        self._first_state = self._state()
+        self._bookmarks: deque[Bookmark] = deque(maxlen=0)
+        self._bookmark_due = 0.0
+        self._tried_bookmark = False
+        self._loaded: Bookmark | None = None  # until the stream is known to have left it behind
 
     def __len__(self) -> int:
         return self._size
@@ -79,6 +104,7 @@ class StreamReader:
             if self._iterator is None or behind > len(self._recent) or epoch > self._epoch + 1:
                 self._recent.clear()
                 self._bytes = 0
+                self._unload()
                 self._begin_epoch(epoch)
             elif epoch > self._epoch:
                 while self._next < self._size and self._size - self._next <= len(self._recent):
@@ -91,12 +117,93 @@ class StreamReader:
                 self._advance()
             return self._recent[position - self._epoch * self._size - self._next][0]
 
+    def skip(self, epoch: int, index: int, *, seconds: float) -> int:
+        """Read towards a sample for about `seconds`; return how many samples are left before it."""
+        end = perf_counter() + seconds
+        while True:
+            with generator_lock():
+                at = self._next if self._epoch == epoch else 0
+                if at >= index or self._epoch > epoch:
+                    return 0
+                self.read(epoch, at)
+            if perf_counter() >= end:
+                return index - at - 1
+
+    def keep_bookmarks(self) -> None:
+        """Take the stream's state now and then, if it has one."""
+        with generator_lock():
+            self._bookmarks = deque(self._bookmarks, maxlen=0 if self._stateful is None else BOOKMARKS)
+
+    def bookmark(self, epoch: int, index: int) -> Bookmark | None:
+        """Return the last bookmark before a sample in its epoch, if there is one."""
+        with generator_lock():
+            whole = [mark for mark in self._bookmarks if len(mark.following) == CHECKED_SAMPLES]
+        return next((mark for mark in reversed(whole) if mark.epoch == epoch and mark.next <= index), None)
+
+    def restore(self, mark: Bookmark) -> bool:
+        """Continue from a bookmark; return False if other samples follow it now, and the stream is at its start again.
+
+        A state need not be exact: that of a shuffled Hugging Face stream lacks the shuffle buffer.
+        """
+        with generator_lock():
+            if self._stateful is None or self._tried_bookmark:  # workers that are threads share a reader
+                return True
+            self._tried_bookmark, self._loaded = True, mark
+            self._recent.clear()
+            self._epoch, self._next, self._bytes = mark.epoch, mark.next, 0
+            try:
+                self._begin_pass(mark.passes, mark)
+                following = [_checksum(self.read(mark.epoch, mark.next + n)) for n in range(len(mark.following))]
+            except Exception as error:  # such as the state of another stream; a read error recurs in skipping
+                logger.debug(f"the stream's state cannot be loaded: {error!r}")
+                following = []
+            if following == mark.following:
+                self._bookmarks.append(mark)
+                return True
+            self._iterator = None
+            self._bookmarks.clear()
+            self.read(mark.epoch, 0)
+            return False
+
+    def _unload(self) -> None:
+        """Undo `restore`, after which the stream may begin a pass at the bookmark."""
+        if self._loaded is not None and self._stateful is not None:
+            self._stateful.load_state_dict(deepcopy(self._first_state))
+        self._loaded = None
+
+    def _state(self) -> Any:
+        try:
+            return None if self._stateful is None else deepcopy(self._stateful.state_dict())
+        except Exception as error:  # the stream can still be skipped
+            logger.warning(f"warning: the stream's state_dict fails ({error!r:.100}), so a resume reads it again")
+            self._stateful = None
+            return None
+
+    def _take_and_mark(self) -> Any:
+        """Return the next sample; take a bookmark before it if one is due, and note its checksum in the last one."""
+        marks, started = self._bookmarks, perf_counter()
+        if not marks.maxlen or self._stateful is None:
+            return self._take()
+        last = marks[-1] if marks and marks[-1].epoch == self._epoch and marks[-1].next <= self._next else None
+        if self._next and started >= self._bookmark_due and (last is None or self._next >= last.next + BOOKMARK_EVERY):
+            marks.append(last := Bookmark(self._epoch, self._next, self._passes, self._state(), []))
+            self._bookmark_due = started + (perf_counter() - started) / BOOKMARK_SHARE
+        sample = self._take()
+        if last is not None and self._next - last.next == len(last.following) < CHECKED_SAMPLES:
+            if sample is _END:
+                marks.pop()
+            else:
+                started = perf_counter()
+                last.following.append(_checksum(sample))
+                self._bookmark_due += (perf_counter() - started) / BOOKMARK_SHARE
+        return sample
+
     def _begin_epoch(self, epoch: int) -> None:
         self._epoch, self._next = epoch, 0
         self._begin_pass(epoch)
 
-    def _begin_pass(self, number: int) -> None:
-        if self._iterator is self._stream and not isinstance(self._stream, IterableDataset):
+    def _begin_pass(self, number: int, mark: Bookmark | None = None) -> None:
+        if mark is None and self._iterator is self._stream and not isinstance(self._stream, IterableDataset):
             raise UserError(
                 "the training data are an iterator, which cannot start again for another pass; give an IterableDataset "
                 "whose __iter__ makes a new one, or train for fewer steps"
@@ -105,15 +212,23 @@ class StreamReader:
         with seeded_for_sample(self._seed, TRAIN, (number, ENDLESS)):
             if hasattr(self._stream, "set_epoch"):  # Hugging Face's streams then shuffle differently
                 self._stream.set_epoch(number)
+            if mark is not None:
+                self._stateful.load_state_dict(deepcopy(mark.state))
             self._iterator = iter(self._stream)
 
     def _advance(self) -> None:
-        sample = self._take()
+        sample = self._take_and_mark()
         if sample is _END and self._size == ENDLESS and self._next:
             self._begin_pass(self._passes + 1)
             if self._passes == 1:
                 logger.info(f"the stream has ended after {self._next} samples, and starts again")
             sample = self._take()
+        if self._loaded is not None and self._passes != self._loaded.passes:
+            if _checksum(sample) == self._loaded.following[0]:  # this stream begins every pass at a loaded state
+                self._unload()
+                self._begin_pass(self._passes)
+                sample = self._take()
+            self._loaded = None
         if sample is _END:
             expected = "give one that has samples" if self._size == ENDLESS else f"its length says {self._size}"
             raise UserError(f"the training stream ends after {self._next} samples; {expected}")
@@ -157,6 +272,19 @@ def _snapshot(sample: Any) -> Any:
     if type(sample) is tuple:
         return tuple(map(_snapshot, sample))
     return sample.copy() if isinstance(sample, list | np.ndarray) else sample
+
+
+def _checksum(value: Any) -> int:
+    """Return a CRC-32 of the tensors, arrays, images, numbers and texts in a sample."""
+    if isinstance(value, Mapping | tuple | list):
+        parts = value.values() if isinstance(value, Mapping) else value
+        return zlib.crc32(repr([each if isinstance(each, int) else _checksum(each) for each in parts]).encode())
+    if isinstance(value, Tensor) and value.layout == torch.strided:
+        value = value.detach().cpu()
+        value = (value.float() if value.is_floating_point() else value).numpy()
+    if isinstance(value, Image) or (isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject):
+        return zlib.crc32(value.tobytes())
+    return zlib.crc32(repr(value).encode()) if isinstance(value, str | bytes | int | float) else 0
 
 
 def _size_bytes(sample: Any) -> int:

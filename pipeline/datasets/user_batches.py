@@ -56,6 +56,7 @@ class BatchSource:
             data = StreamReader(data, seed) if split == TRAIN else validation_samples(data, seed)
         self._data, self._collator, self._seed, self._split = data, collator, seed, split
         self.stream = isinstance(data, StreamReader)
+        self.reader = data if self.stream else None
 
     def __len__(self) -> int:
         return len(self._data)
@@ -175,7 +176,13 @@ class UserData:
         """
         reader = _MicrobatchReader(source, self)
         reader.check_counts_repeat()
-        return Split(inputs=_Half(reader, 0), targets=_Half(reader, 1), size=len(source), stream=source.stream)
+        return Split(
+            inputs=_Half(reader, 0),
+            targets=_Half(reader, 1),
+            size=len(source),
+            stream=source.stream,
+            reader=source.reader,
+        )
 
 
 def prepare_data(

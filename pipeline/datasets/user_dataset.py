@@ -132,6 +132,7 @@ def _split(given: str, data: Any, seed: int, split: int) -> Split:
         size=len(data),
         num_classes=num_classes,
         stream=stream,
+        reader=data if stream else None,
     )
 
 

@@ -1,28 +1,42 @@
-"""Check at the start of a job that all ranks have the same data.
+"""Check at the start of a job that all ranks have the same data, and that these are the data of its checkpoint.
 
 Every rank loads the data set by itself, and an index must mean the same sample on all of them. They compare the size of
 each split and a digest of some labels. Inputs are compared only where labels travel with them, as in `heturun.fit`.
+
+A checkpoint's fingerprint always covers inputs too: the folds of a stratified split may have the same labels.
 """
 
 from __future__ import annotations
 
 import hashlib
 import math
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+import torch
+from torch import Tensor
+
+from pipeline.core.log import get_logger
+from pipeline.core.startup import report_progress
 from pipeline.core.stateless_rng import draw
 from pipeline.data.loader import Comparable
 from pipeline.errors import UserError
 from pipeline.replicas.collectives import Collectives
 from pipeline.train.plan import Split, Task, is_stream
 
+logger = get_logger(__name__)
+
+StoredFingerprint = list[Any]  # a `DataFingerprint` for each tensor of a sample; None where it is not repeatable
+
 COMPARED_LABELS = 100  # per split
+STORED_SAMPLES, STORED_STREAM_SAMPLES = 32, 16  # in a checkpoint's fingerprint
 TOLERANCE = 1e-4  # of fractional labels, which two hosts may compute with different rounding
 _REMEDY = (
     "all ranks need the same samples in the same order: copy the same files to every host, and in a data set of your "
     "own sort listings and sets, and seed every generator that it creates; in a script, seed what makes, splits "
     "or shuffles the data: torch.manual_seed(0) before random_split, seed=0 in train_test_split and shuffle"
 )
+_trained: dict[str, list[StoredFingerprint]] = {}  # by run id, the data that this process has trained it on
 
 
 class DataFingerprint(NamedTuple):
@@ -43,33 +57,40 @@ class DataFingerprint(NamedTuple):
 
 def fingerprint(split: Split | None) -> DataFingerprint:
     """Return the fingerprint of a split; a missing split has no samples."""
-    digest, checksum, magnitude = hashlib.sha256(), 0.0, 0.0
-    if split is None:
-        return DataFingerprint(0, digest.hexdigest(), checksum, magnitude)
+    return _summarise(0, ()) if split is None else _summarise(split.size, _compared_labels(split))
+
+
+def _compared_labels(split: Split) -> Iterator[tuple[int, Tensor]]:
     targets = split.targets
     for index in _compared_indices(min(split.size, COMPARED_LABELS) if is_stream(split) else split.size):
         try:
             labels = targets.compared(index) if isinstance(targets, Comparable) else targets[0, index]
         except UserError:  # a damaged sample is reported by the stage that needs it
             labels = ()
-        for label in labels:
-            digest.update(f"{index}{tuple(label.shape)}".encode())
-            values = label.detach().cpu().flatten()
-            if not values.is_floating_point():
-                digest.update(values.numpy().tobytes())
-                continue
-            # The weights depend on index and position, so that labels in another order give another sum.
-            weights = (values.new_ones(len(values)).double().cumsum(0) * (1 + draw(index) % 997)).sin()
-            terms = values.double().nan_to_num(0.0, 0.0, 0.0) * weights
-            checksum, magnitude = checksum + float(terms.sum()), magnitude + float(terms.abs().sum())
-    return DataFingerprint(int(split.size), digest.hexdigest(), checksum, magnitude)
+        yield from ((index, label) for label in labels)
 
 
-def _compared_indices(size: int) -> list[int]:
+def _summarise(size: int, tensors: Iterable[tuple[int, Tensor]]) -> DataFingerprint:
+    """Return the fingerprint of tensors, each with the index of its sample. Checkpoints store the result."""
+    digest, checksum, magnitude = hashlib.sha256(), 0.0, 0.0
+    for index, tensor in tensors:
+        digest.update(f"{index}{tuple(tensor.shape)}".encode())
+        values = tensor.detach().cpu().flatten()
+        if not values.is_floating_point():
+            digest.update(values.numpy().tobytes())
+            continue
+        # The weights depend on index and position, so that labels in another order give another sum.
+        weights = (torch.arange(1, len(values) + 1, dtype=torch.float64) * (1 + draw(index) % 997)).sin()
+        terms = values.double().nan_to_num(0.0, 0.0, 0.0) * weights
+        checksum, magnitude = checksum + float(terms.sum()), magnitude + float(terms.abs().sum())
+    return DataFingerprint(int(size), digest.hexdigest(), checksum, magnitude)
+
+
+def _compared_indices(size: int, count: int = COMPARED_LABELS) -> list[int]:
     """Return all indices of a small split; of a large one both ends, and pseudo-random ones in between."""
-    if size <= COMPARED_LABELS:
+    if size <= count:
         return list(range(size))
-    return sorted({0, size - 1, *(draw(number) % size for number in range(COMPARED_LABELS - 2))})
+    return sorted({0, size - 1, *(draw(number) % size for number in range(count - 2))})
 
 
 def same_labels(one: DataFingerprint, other: DataFingerprint) -> bool:
@@ -112,3 +133,57 @@ def _difference(reference: dict[str, Any], mine: dict[str, Any]) -> str | None:
         if not same_labels(one, other):
             return f"the data differ: {first} and {second} have different labels for the same {name} samples; {_REMEDY}"
     return None
+
+
+def stored_fingerprint(train: Split) -> StoredFingerprint | None:
+    """Return the fingerprint of the training data for checkpoints, or None if one of its samples cannot be read."""
+    size = min(train.size, STORED_STREAM_SAMPLES) if is_stream(train) else train.size
+
+    def read(index: int) -> list[DataFingerprint]:
+        report_progress()
+        return [_summarise(1, [(index, each)]) for each in (*train.inputs[0, index], *train.targets[0, index])]
+
+    try:
+        first, again = ([read(index) for index in _compared_indices(size, STORED_SAMPLES)] for _ in range(2))
+    except Exception as error:  # the stage that needs the sample reports it, if the error lasts
+        logger.debug(f"the training data have no fingerprint: {error!r}")
+        return None
+    columns = zip(zip(*first, strict=False), zip(*again, strict=False), strict=False)
+    return [list(_combined(one)) if one == other else None for one, other in columns]
+
+
+def _combined(parts: Sequence[DataFingerprint]) -> DataFingerprint:
+    digest = hashlib.sha256("".join(part.digest for part in parts).encode()).hexdigest()
+    return DataFingerprint(len(parts), digest, sum(p.checksum for p in parts), sum(p.magnitude for p in parts))
+
+
+def note_trained_data(run: str, data: StoredFingerprint | None) -> None:
+    """Remember that this process trains a run on these data, for `check_resumed_data` in its later runs."""
+    if run and data is not None:
+        _trained.setdefault(run, []).append(data)
+
+
+def check_resumed_data(
+    stored: StoredFingerprint | None, data: StoredFingerprint | None, *, folder: str, run: str
+) -> None:
+    """Warn if the checkpoint `folder` of `run` was trained on other data; old checkpoints have no fingerprint.
+
+    Raises:
+        UserError: this process has trained it on those other data, as in a loop over folds.
+    """
+    if stored is None or data is None or _same_samples(stored, data):
+        return
+    if any(_same_samples(stored, earlier) for earlier in _trained.get(run, ())):
+        raise UserError(
+            f"{folder} belongs to an earlier run of this script, on other training data; give each run its own "
+            "directory, with checkpoint= and not with --checkpoint, or give init= to start from those weights"
+        )
+    logger.warning(
+        f"warning: the training data differ from those that {folder} was written with; the run continues at the same "
+        "position in the new data; --init loads the weights only"
+    )
+
+
+def _same_samples(one: StoredFingerprint, other: StoredFingerprint) -> bool:
+    pairs = (pair for pair in zip(one, other, strict=False) if None not in pair)
+    return all(same_labels(DataFingerprint(*mine), DataFingerprint(*theirs)) for mine, theirs in pairs)

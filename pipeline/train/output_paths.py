@@ -108,8 +108,6 @@ def rescue_weights(
 
     named = {name.removeprefix("model."): tensor.detach().cpu().contiguous() for name, tensor in state.items()}
     named |= {borrower: named[owner] for borrower, owner in ties.items() if owner in named}
-    if not all(bool(tensor.isfinite().all()) for tensor in named.values() if tensor.is_floating_point()):
-        return f"the weights of stage {stage} are not finite, and were not put anywhere else"
     cloned = {name: tensor.clone() for name, tensor in named.items()}  # safetensors refuses shared memory
     part = "model.safetensors" if stages == 1 else f"model-stage-{stage}-of-{stages}.safetensors"
     try:

@@ -124,6 +124,7 @@ class RunPlan:
     pipelines: int
     least: int = 1  # the fewest samples in a micro-batch
     resume: ResumeState | None = None
+    fingerprint: list[Any] | None = None  # of the training data, for checkpoints; only first stages have it
 
     @property
     def position(self) -> DataPosition:

@@ -45,8 +45,9 @@ from pipeline.timelines.recording import Recording, write_recording
 from pipeline.train.checkpointing.googlenet_pooling import with_trained_pooling
 from pipeline.train.checkpointing.manager import broadcast_resume_state
 from pipeline.train.checkpointing.preflight import check_weights
+from pipeline.train.checkpointing.streams import position_stream
 from pipeline.train.compressed_links import with_activation_compression
-from pipeline.train.data_check import check_same_data
+from pipeline.train.data_check import check_same_data, stored_fingerprint
 from pipeline.train.device_setup import set_up_device
 from pipeline.train.evaluate import evaluate
 from pipeline.train.legacy_arguments import drop_ignored_options, with_log_lines
@@ -154,6 +155,7 @@ def train_rank(
         if not collectives.joined_late:  # else it copies a live replica
             checkpoints.load()
         hooks.after_load(trainer)
+        position_stream(plan, task, collectives)
         gc.freeze()  # else a collection scans all that was loaded in the middle of a step, and the other ranks wait
         collectives.barrier()
         started = perf_counter()
@@ -216,8 +218,11 @@ def _plan_and_check(settings: Settings, task: Task, collectives: Collectives) ->
     """Plan the run and connect to the other ranks; check the memory, the data and the output paths."""
     world = collectives.world
     profile = ProfileCache(settings, task, world.device)
-    counts = resolve_partition(settings, task, collectives, profile=profile)
-    resume = broadcast_resume_state(settings, collectives, samples=task.train.size)
+    stores = world.stage == 0 and (settings.checkpoint is not None or settings.resume is not None)
+    fingerprint = stored_fingerprint(task.train) if stores else None
+    resume = broadcast_resume_state(settings, collectives, samples=task.train.size, fingerprint=fingerprint)
+    chosen = settings if resume is None else replace(settings, resume=resume.folder)
+    counts = resolve_partition(chosen, task, collectives, profile=profile)
     settings, task = with_trained_pooling(settings, task, resume)
     plan = plan_run(
         settings, task, counts, pipelines=world.num_pipelines, elastic=collectives.is_elastic, resume=resume
@@ -232,7 +237,7 @@ def _plan_and_check(settings: Settings, task: Task, collectives: Collectives) ->
     if not collectives.joined_late:  # else the job has checked them already
         outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
         check_outputs_writable(outputs, rank=world.rank, host=world.host)
-    return plan, task
+    return replace(plan, fingerprint=fingerprint), task
 
 
 def dry_run(settings: Settings, task: Task, world: World, *, elastic: bool) -> None:

@@ -45,6 +45,7 @@ from pipeline.stage.executor import Executor, Hooks, look_ahead_for
 from pipeline.stage.run_ahead import run_ahead_limit
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.train.build_replicas import make_sync_components, plan_segments
+from pipeline.train.checkpointing.divergence import DivergenceCheck
 from pipeline.train.checkpointing.manager import CheckpointManager
 from pipeline.train.interrupts import Interrupts
 from pipeline.train.loader_setup import input_ranks, loader_workers
@@ -373,6 +374,7 @@ class Trainer:
         self.live_stats = LiveStats(self._busy_and_blocked_s, now=perf_counter)
         norms = [LaggedNormState(self.executor.lagged_norm)] if plan.clips_with_lag else []
         states = States([*_stage_states(self.stage), *norms, *self.lr_scheduler.stateful, *components.stateful])
+        self._divergence = DivergenceCheck(self.stage)
         self.states, self.checkpoints = states, self._make_checkpoints(plan, states)
         self.replica_state = StageReplicaState(
             self.stage, states, self.executor, self.guard, self.checkpoints.load_replica_checkpoint
@@ -392,6 +394,7 @@ class Trainer:
             log=self.log,
             guard=self.guard,
             data_position=self._data_position,
+            divergence=self._divergence,
         )
 
     def _data_position(self, batches: int) -> DataPosition:

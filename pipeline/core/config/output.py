@@ -32,6 +32,7 @@ class CheckpointConfig(Config):
         None, "seconds allowed for saving after SIGTERM or SIGUSR1 (default: heturun's, else 25)", metavar="S", ge=0
     )
     keep: int = flag(3, "number of checkpoints to keep", metavar="K", ge=1)
+    keep_every: int = flag(0, "also keep every Nth checkpoint for good; 0: none", metavar="N", ge=0)
     checkpoint_errors: str = flag(
         "warn",
         "if a checkpoint cannot be written: warn and retry at the next sync point, or stop",

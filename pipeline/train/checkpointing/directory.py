@@ -1,6 +1,8 @@
 """The layout of a checkpoint directory: atomic publishing, finding the newest checkpoint, rotation and clean-up.
 
     DIR/step-00000100/                                one checkpoint
+    DIR/step-00000100/keep                            spares it from rotation
+    DIR/damaged-step-00000150/                        set aside at a resume
     DIR/latest                                        "step-00000100"
     DIR/.step-00000200.tmp-5f0c91.p1.g2.9a01.../      being written by job 5f0c91, pipeline 1, generation 2
     DIR/.lock                                         the job that writes here (`lock.py`)
@@ -18,6 +20,7 @@ import re
 import secrets
 import shutil
 from collections.abc import Mapping
+from itertools import count
 from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
@@ -27,6 +30,7 @@ from pipeline.train.checkpointing.manifest import HEAD_BYTES, ManifestHeader, he
 
 VALUES_FILE = "checkpoint.json"
 POINTER = "latest"
+SPARED = "keep"
 _NAME = re.compile(r"step-(\d+)(?:-(\d+))?")
 _UNFINISHED = re.compile(r"\.(?:step-.*|latest|lock)\.tmp-(?:([0-9a-f]+)\.p(\d+)\.g(\d+)\.)?[0-9a-f]+")
 _TAKEN = (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR)
@@ -35,7 +39,8 @@ _TAKEN = (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR)
 class Writer(NamedTuple):
     """The identity of a writer: its job, pipeline and generation, and the run, which spans the jobs that resume it.
 
-    `generations` are the newest known generations of all pipelines; older ones no longer write.
+    `generations` are the newest known generations of all pipelines; older ones no longer write. `keep_every` makes it
+    spare every Nth checkpoint of a directory from rotation; 0 for none.
     """
 
     job: str
@@ -43,6 +48,7 @@ class Writer(NamedTuple):
     pipeline: int = 0
     generation: int = 0
     generations: Mapping[int, int] = MappingProxyType({})
+    keep_every: int = 0
 
     @property
     def mark(self) -> str:
@@ -89,6 +95,8 @@ def begin(directory: Path, step: int, writer: Writer) -> Path:
 
 def publish(folder: Path, directory: Path, step: int, writer: Writer, *, keep: int) -> str:
     """Rename a finished checkpoint into place, update `latest` and remove the run's oldest; return its name."""
+    if writer.keep_every and head_of(folder).number % writer.keep_every == 0:
+        (folder / SPARED).touch()  # a file, so that it also holds for later jobs without the option
     fsync_directory(folder)
     name = _rename_into_place(folder, directory, step)
     fsync_directory(directory)
@@ -120,6 +128,25 @@ def checkpoints(directory: Path) -> list[Path]:
     return [path for *_, path in sorted(found)]
 
 
+def newest_first(directory: Path) -> list[Path]:
+    """Return the checkpoints to try at a resume, damaged ones too: that of `latest`, then by the order of writing.
+
+    One whose manifest does not tell when it was written comes early if its step is later than those of the others.
+    """
+    named = {path: int(match[1]) for path in directory.iterdir() if (match := _NAME.fullmatch(path.name))}
+    written = [path for path in reversed(checkpoints(directory)) if head_of(path).number]
+    others = sorted((path for path in named if path not in written and path.is_dir()), reverse=True)
+    later = [path for path in others if not written or named[path] >= named[written[0]]]
+    pointed = _read_pointer(directory)
+    return list(dict.fromkeys([*([] if pointed is None else [pointed]), *later, *written, *others]))
+
+
+def set_aside(checkpoint: Path) -> Path:
+    """Rename a damaged checkpoint, so that no run resumes or removes it; return its new path."""
+    names = (f"damaged-{checkpoint.name}" + f".{copy}" * (copy > 1) for copy in count(1))
+    return checkpoint.rename(next(path for path in map(checkpoint.with_name, names) if not path.exists()))
+
+
 def head_of(checkpoint: Path) -> ManifestHeader:
     """Read a checkpoint's run, job, number and step, without its values."""
     try:
@@ -139,11 +166,18 @@ def replica_folder(directory: Path, pipeline: int | str) -> Path:
     return directory / f"replica-{pipeline}"
 
 
-def find_replica_checkpoint(checkpoint: Path, pipeline: int) -> Path | None:
+def find_replica_checkpoint(checkpoint: Path, pipeline: int | str) -> Path | None:
     """Return the per-replica checkpoint that `pipeline` wrote at the same sync point as `checkpoint`, if any."""
     shared = head_of(checkpoint)._replace(number=0)
     candidates = checkpoints(replica_folder(checkpoint.parent, pipeline))
     return next((path for path in candidates if head_of(path)._replace(number=0) == shared), None)
+
+
+def find_replica_checkpoints(checkpoint: Path) -> list[Path]:
+    """Return the per-replica checkpoints that all pipelines wrote at the same sync point as `checkpoint`."""
+    folders = sorted(checkpoint.parent.glob(replica_folder(Path(), "*").name))
+    found = (find_replica_checkpoint(checkpoint, folder.name.partition("-")[2]) for folder in folders)
+    return [path for path in found if path is not None]
 
 
 def unfinished_replica_checkpoints(directory: Path, step: int, writer: Writer) -> list[Path]:
@@ -200,7 +234,16 @@ def _write_pointer(directory: Path, name: str, writer: Writer) -> None:
 def _rotate(directory: Path, writer: Writer, *, keep: int, but: str) -> None:
     same_run = [path for path in checkpoints(directory) if run_of(path) == writer.run]
     for old in same_run[:-keep]:
-        if old.name != but:
+        if old.name != but and not _is_spared(old):
             unfinished = directory / _unfinished_name(old.name, writer)
             os.rename(old, unfinished)  # so that nobody reads half a checkpoint
             shutil.rmtree(unfinished, ignore_errors=True)
+
+
+def _is_spared(checkpoint: Path) -> bool:
+    """Return whether a checkpoint is marked to be kept, or is the per-replica part of one that is."""
+    if not checkpoint.parent.match(replica_folder(Path(), "*").name):
+        return (checkpoint / SPARED).exists()
+    own = head_of(checkpoint)._replace(number=0)
+    marks = checkpoint.parent.parent.glob(f"step-{own.step:08d}*/{SPARED}")
+    return (checkpoint / SPARED).exists() or any(head_of(mark.parent)._replace(number=0) == own for mark in marks)

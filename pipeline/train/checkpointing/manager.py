@@ -10,14 +10,16 @@ the mean, and so does a pipeline that has no checkpoint of its own because it wa
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from pipeline.core.log import get_logger
+from pipeline.core.startup import startup_phase
 from pipeline.data.epochs import DataPosition
 from pipeline.errors import UserError, attempt
 from pipeline.replicas.collectives import Collectives
@@ -26,7 +28,8 @@ from pipeline.replicas.static import StaticReplicas
 from pipeline.report.training_log import NullTrainingLog, TrainingLog
 from pipeline.settings import Settings
 from pipeline.stage.stage import Stage
-from pipeline.train.checkpointing.directory import find_replica_checkpoint
+from pipeline.train.checkpointing.directory import find_replica_checkpoint, run_of
+from pipeline.train.checkpointing.divergence import DivergenceCheck
 from pipeline.train.checkpointing.export_metadata import export_metadata, transformers_config, write_config
 from pipeline.train.checkpointing.pretrained import load_initial_weights, open_source
 from pipeline.train.checkpointing.resume import (
@@ -34,9 +37,11 @@ from pipeline.train.checkpointing.resume import (
     find_resume_state,
     migrate_checkpoint_values,
     resume_invariants,
-    starts_afresh,
 )
+from pipeline.train.checkpointing.selection import select_checkpoint
 from pipeline.train.checkpointing.store import CheckpointStore
+from pipeline.train.checkpointing.streams import stream_bookmark
+from pipeline.train.data_check import StoredFingerprint, check_resumed_data, note_trained_data
 from pipeline.train.output_paths import rescue_weights
 from pipeline.train.plan import RunPlan, Task
 from pipeline.train.stateful import States, kind_of
@@ -49,27 +54,44 @@ rank_zero_logger = get_logger(__name__, rank_zero_only=True)
 UNAVERAGED = "unaveraged."  # prefix of the tensors of `StaticReplicas.unaveraged`
 
 
-def broadcast_resume_state(settings: Settings, collectives: Collectives, *, samples: int | None) -> ResumeState | None:
+def broadcast_resume_state(
+    settings: Settings, collectives: Collectives, *, samples: int | None, fingerprint: StoredFingerprint | None = None
+) -> ResumeState | None:
     """Return where the run resumes, or None for a new run. The leader reads it, so that all ranks agree.
 
+    Args:
+        fingerprint: of the training data, on the leader.
+
     Raises:
-        UserError: on all ranks, as `find_resume_state` raises it.
+        UserError: on all ranks, as `select_checkpoint`, `find_resume_state` and `check_resumed_data` raise it.
     """
-    directory = settings.resume_directory
-    if directory is None:
+    if settings.resume_directory is None:
         return None
     collectives.connect()
     found: Any = None
     if collectives.is_leader and not collectives.joined_late:
-        if starts_afresh(settings):
-            logger.info(f"--resume: {directory} has no checkpoint yet, so this run starts from the beginning")
-        else:
-            pipelines = collectives.world.num_pipelines
-            found = attempt(
-                lambda: find_resume_state(directory, settings, samples=samples, pipelines=pipelines).to_values()
-            )
+        found = attempt(lambda: _find(settings, samples, collectives.world.num_pipelines, fingerprint))
     found = collectives.broadcast_from_zero(found)
     return None if found is None else ResumeState.from_values(found)
+
+
+def _find(
+    settings: Settings, samples: int | None, pipelines: int, fingerprint: StoredFingerprint | None
+) -> dict[str, Any] | None:
+    from pipeline.train.checkpointing import dcp
+
+    with startup_phase("looking for a checkpoint to resume"):
+        path, damaged, warnings = select_checkpoint(settings)
+    if path is None:
+        logger.info(f"--resume: {settings.checkpoint} has no checkpoint yet, so this run starts from the beginning")
+        return None
+    for warning in warnings:
+        logger.warning(f"warning: {warning}")
+    resume = find_resume_state(path, settings, samples=samples, pipelines=pipelines)
+    if all(resume.settings.get(name) == getattr(settings, name) for name in ("image_size", "vocab")):
+        stored = dcp.read_values(resume.folder).get("fingerprint")
+        check_resumed_data(stored, fingerprint, folder=resume.folder, run=run_of(Path(resume.folder)))
+    return replace(resume, damaged=damaged).to_values()
 
 
 class CheckpointManager:
@@ -97,22 +119,26 @@ class CheckpointManager:
         log: TrainingLog | NullTrainingLog,
         guard: AbstractContextManager[Any],
         data_position: Callable[[int], DataPosition],
+        divergence: DivergenceCheck,
     ) -> None:
         self._plan, self._task, self._collectives = plan, task, collectives
         self._settings, self._world = plan.settings, collectives.world
         self._stage, self._states, self._replicas, self._log = stage, states, replicas, log
-        self._guard, self._data_position = guard, data_position
+        self._guard, self._data_position, self._divergence = guard, data_position, divergence
         self._invariants = resume_invariants(plan.settings)  # read now: the files that it needs may go away
         self._config = transformers_config(task.model, plan.settings)  # likewise
-        self._store = CheckpointStore(plan.settings, collectives)
+        self._store = CheckpointStore(plan.settings, collectives, plan.resume)
         self._resumed_from: Path | None = None  # set if the checkpoint has as many pipelines as this run
         self.unvalidated = False
         self._export_failure = ""
         self._rescue_note = ""  # where the weights are, if they are not where they should be
 
-    def open(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def open(self) -> Iterator[None]:
         """Lock the checkpoint directory for this job; see `CheckpointStore.open`."""
-        return self._store.open()
+        with self._store.open():
+            note_trained_data(self._store.run, self._plan.fingerprint)
+            yield
 
     # --- loading
 
@@ -201,14 +227,19 @@ class CheckpointManager:
         for a task with `listen`, whose writer may read the checkpoint at its next event.
 
         Raises:
-            UserError: writing failed, and --checkpoint-errors is stop.
+            UserError: writing failed before the end of the run, and --checkpoint-errors is stop.
             Fenced: this pipeline was declared lost.
         """
-        self._announce(self._store.collect(wait=True))
+        with self._deferring_failure(batches):
+            self._announce(self._store.collect(wait=True))
         self.unvalidated = unvalidated
         background = not stopping and batches < self._plan.step_schedule.total_batches and self._task.listen is None
         self._save_replica(batches, background=background)
         self._save_shared(batches, background=background, last=stopping)
+
+    def _deferring_failure(self, batches: int) -> AbstractContextManager[None]:
+        """At the end of the run, leave a failed write to `rescue` and `raise_if_failed`, which save the weights."""
+        return suppress(UserError) if batches >= self._plan.step_schedule.total_batches else nullcontext()
 
     def poll(self) -> None:
         """Report a background write that has finished; this rank alone calls it, and it does not block.
@@ -272,6 +303,8 @@ class CheckpointManager:
             "settings": self._settings.to_values(),
             "same": self._invariants,
             "samples": self._task.train.size,
+            "fingerprint": self._plan.fingerprint,
+            "stream": stream_bookmark(self._task.train, self._data_position(batches)),
             "threads": torch.get_num_threads(),
             "partition": list(self._plan.counts),
             "pipelines": world.num_pipelines,
@@ -279,15 +312,18 @@ class CheckpointManager:
             "journal": self._collectives.from_last_stage(log_state),
         }
         unaveraged = self._replicas.unaveraged if isinstance(self._replicas, StaticReplicas) else {}
-        saved = self._store.save(
-            updates,
-            tensors=self._states.tensors() | {UNAVERAGED + name: rows for name, rows in unaveraged.items()},
-            values=values,
-            group=world.pipeline_group(),
-            check_may_write=self._replicas.check_may_write,
-            background=background,
-        )
-        self._announce(saved)
+        tensors = self._states.tensors() | {UNAVERAGED + name: rows for name, rows in unaveraged.items()}
+        with self._deferring_failure(batches):
+            saved = self._store.save(
+                updates,
+                tensors=tensors,
+                values=values,
+                group=world.pipeline_group(),
+                check_may_write=self._replicas.check_may_write,
+                background=background,
+                finite=self._divergence.must_be_finite(),
+            )
+            self._announce(saved)
 
     # --- at the end of a run
 
@@ -311,7 +347,7 @@ class CheckpointManager:
                 group=self._world.pipeline_group(),
                 writer=self._store.temporary_writer,
                 ask=self._replicas.check_may_write,
-                finite=tensors.keys(),
+                finite=self._divergence.must_be_finite(),
             )
         except UserError as error:
             self._export_failure = f"--export {path}: {error}"

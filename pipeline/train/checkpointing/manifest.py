@@ -27,6 +27,10 @@ _HEAD = re.compile(
 )
 
 
+class NewerFormat(ValueError):
+    """A manifest was written by a later release."""
+
+
 @dataclass(frozen=True)
 class Manifest:
     """A checkpoint's step and values, the checksums of its files, its run and job, and its sequence number."""
@@ -88,7 +92,7 @@ def from_text(text: str | bytes) -> Manifest:
     if not isinstance(fields, dict) or not isinstance(fields.get("format"), int):
         raise ValueError("is damaged")
     if fields["format"] > FORMAT:
-        raise ValueError(f"is of format {fields['format']}, and this version knows those up to {FORMAT}")
+        raise NewerFormat(f"is of format {fields['format']}, and this version knows those up to {FORMAT}")
     if fields["format"] > 1 and fields.pop("sum", None) != _sum(fields):
         raise ValueError("is damaged")
     step, values, files = (fields.get(name) for name in ("step", "values", "files"))

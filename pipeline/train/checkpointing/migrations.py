@@ -89,6 +89,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         # Absent from release 3f12d12 as well.
         "every_sample": False,
         "steps_set_length": False,
+        "keep_every": 0,
     }
 )
 

@@ -7,7 +7,8 @@ from pathlib import Path
 from pipeline.core.log import get_logger
 from pipeline.settings import Settings
 from pipeline.train.checkpointing.pretrained import check_initial_weights, open_source
-from pipeline.train.checkpointing.resume import find_resume_state, starts_afresh
+from pipeline.train.checkpointing.resume import find_resume_state
+from pipeline.train.checkpointing.selection import select_checkpoint
 from pipeline.train.plan import Task
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -22,7 +23,9 @@ def check_weights(settings: Settings, task: Task, *, elsewhere: bool = False) ->
     Raises:
         UserError: the weights cannot be read or do not fit, as that run would find.
     """
-    directory = None if starts_afresh(settings) else settings.resume_directory
+    directory, _, warnings = select_checkpoint(settings)
+    for warning in warnings:
+        logger.warning(f"warning: {warning}")
     given = settings.init if directory is None else directory
     if given is None:
         return

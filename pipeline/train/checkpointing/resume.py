@@ -20,7 +20,6 @@ from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
 from pipeline.models.bert_config import read_shape, shape_of
 from pipeline.settings import Settings, default_settings, option
-from pipeline.train.checkpointing.directory import find_latest
 from pipeline.train.checkpointing.migrations import migrate_settings
 
 WEIGHTS = "its weights"
@@ -62,19 +61,28 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
             "local_sgd",
             "outer",
         ): "the new synchroniser loads the state that it recognises; `--initial-steps` count from the run's start",
-        ("data", "image_size", "vocab"): "if the number of training samples stays the same",
+        (
+            "data",
+            "image_size",
+            "vocab",
+        ): "if the number of training samples stays the same; [other samples](#other-data) give a warning",
     }
 )
 
 
 @dataclass(frozen=True)
 class ResumeState:
-    """The checkpoint that a run resumes, with its position in the data and its number of updates."""
+    """The checkpoint that a run resumes, with its position in the data and its number of updates.
+
+    Attributes:
+        damaged: the checkpoints that were passed over, which the job sets aside.
+    """
 
     folder: str
     position: DataPosition
     updates: int
     settings: Mapping[str, Any] = dataclasses.field(default_factory=dict, compare=False)  # the stored ones, migrated
+    damaged: tuple[str, ...] = ()
 
     def to_values(self) -> dict[str, Any]:
         return {
@@ -82,17 +90,13 @@ class ResumeState:
             "position": list(self.position),
             "updates": self.updates,
             "settings": dict(self.settings),
+            "damaged": list(self.damaged),
         }
 
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> ResumeState:
-        return cls(values["folder"], DataPosition(*values["position"]), values["updates"], values.get("settings", {}))
-
-
-def starts_afresh(settings: Settings) -> bool:
-    """Return whether a bare --resume finds no checkpoint, as at the first start of a job that may be requeued."""
-    bare = settings.resume == "" and not settings.evaluate
-    return bare and settings.checkpoint is not None and find_latest(settings.checkpoint) is None
+        position, damaged = DataPosition(*values["position"]), tuple(values.get("damaged", ()))
+        return cls(values["folder"], position, values["updates"], values.get("settings", {}), damaged)
 
 
 def find_resume_state(

@@ -2,7 +2,7 @@
 
                first stage of the lead pipeline          stages of the writer pipeline
 start          takes the lock; refuses another run's
-               checkpoints
+               checkpoints; sets damaged ones aside
 sync point                                               check the lock, save (`background.py`, or at once);
                                                          on failure warn and retry next time
 end            releases the lock                         raise if the last checkpoint failed
@@ -10,7 +10,7 @@ end            releases the lock                         raise if the last check
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
@@ -25,8 +25,9 @@ from pipeline.core.job_restart import CHECKPOINT_DIRECTORY
 from pipeline.core.log import get_logger
 from pipeline.errors import Preempted, UserError, attempt
 from pipeline.replicas.collectives import Collectives
-from pipeline.train.checkpointing.directory import Writer, checkpoints, find_latest, replica_folder, run_of
+from pipeline.train.checkpointing.directory import Writer, checkpoints, find_latest, replica_folder, run_of, set_aside
 from pipeline.train.checkpointing.lock import DirectoryLock
+from pipeline.train.checkpointing.resume import ResumeState
 
 if TYPE_CHECKING:
     from pipeline.train.checkpointing.background import BackgroundWrite, CheckpointRequest, Snapshot
@@ -40,14 +41,18 @@ AFTER_FAILURE_S = 2.0  # for a background write to finish when training has fail
 class CheckpointStore:
     """One rank's access to the --checkpoint directory.
 
+    Args:
+        resume: the checkpoint that the run resumes; by default the newest one of --resume.
+
     Attributes:
+        run: the id of the run, once this rank has taken the lock; else "".
         failure: why the newest checkpoint is missing; "" if it is not.
     """
 
-    def __init__(self, settings: CheckpointConfig, collectives: Collectives) -> None:
-        self._settings, self._collectives = settings, collectives
+    def __init__(self, settings: CheckpointConfig, collectives: Collectives, resume: ResumeState | None = None) -> None:
+        self._settings, self._collectives, self._resume = settings, collectives, resume
         self._directory = None if settings.checkpoint is None else Path(settings.checkpoint)
-        self._run = ""
+        self.run = ""
         self._lock: DirectoryLock | None = None
         self._writes: dict[str, BackgroundWrite] = {}  # those of one sync point, in order
         self._snapshots: dict[str, Snapshot] = {}
@@ -99,14 +104,19 @@ class CheckpointStore:
 
     def _claim(self) -> None:
         assert self._lock is not None and self._directory is not None
-        resumed = self._settings.resume_directory
+        resumed = self._settings.resume_directory if self._resume is None else self._resume.folder
         latest = None if resumed is None else find_latest(resumed)
         resumed_run = "" if latest is None else run_of(latest)
-        self._run = self._lock.take(resumed_run or self._collectives.job)
+        self.run = self._lock.take(resumed_run or self._collectives.job)
         conflict = directory_conflict(self._directory, resumed, run=resumed_run)
         if conflict is not None:
             self._lock.release()
             raise UserError(conflict)
+        for damaged in () if self._resume is None else self._resume.damaged:
+            try:
+                logger.warning(f"warning: {damaged} is set aside as {set_aside(Path(damaged))}")
+            except OSError as error:
+                raise UserError(f"{damaged} is damaged, and cannot be renamed ({error.strerror}); move it") from None
         if (control := self._collectives.world.control) is not None:
             control.publish(CHECKPOINT_DIRECTORY, str(self._settings.checkpoint))
 
@@ -119,10 +129,12 @@ class CheckpointStore:
         group: dist.ProcessGroup | None,
         check_may_write: Callable[[], object],
         background: bool = False,
+        finite: Collection[str] | None = None,
     ) -> Path | None:
         """Write a checkpoint and return its path, or warn and return None. Called by all stages of one pipeline.
 
         With `background` it returns None once the state is copied, if memory allows; `collect` gives the outcome.
+        Nothing is written unless the tensors named in `finite`, by default all of the model's, are finite.
 
         Raises:
             UserError: writing failed, and --checkpoint-errors is stop.
@@ -138,9 +150,9 @@ class CheckpointStore:
             values=values,
             keep=self._settings.keep,
             group=group,
-            writer=self.writer,
+            writer=lambda: self.writer()._replace(keep_every=self._settings.keep_every),
             ask=check_may_write,
-            finite=[name for name in tensors if name.startswith("model.")],
+            finite=[name for name in tensors if name.startswith("model.")] if finite is None else finite,
         )
         try:
             saved = self._write(SHARED, request, background=background)
@@ -253,8 +265,8 @@ class CheckpointStore:
     def writer(self) -> Writer:
         """Return this pipeline's identity as a writer; raises `UserError` if another job holds the lock."""
         assert self._lock is not None, "only the first stage calls this"
-        self._run = self._lock.take(self._run or self._collectives.job)
-        return self.temporary_writer()._replace(run=self._run)
+        self.run = self._lock.take(self.run or self._collectives.job)
+        return self.temporary_writer()._replace(run=self.run)
 
     def temporary_writer(self) -> Writer:
         """Return the identity for writing into a temporary directory, which belongs to no run."""

@@ -145,9 +145,10 @@ def test_rescued_weights_include_tied_aliases(tmp_path: Path) -> None:
     assert tensors.keys() == {"embed.weight", "head.weight"} and torch.equal(tensors["head.weight"], weight)
 
 
-def test_rescue_skips_non_finite_weights_and_reports_its_own_failure(tmp_path: Path) -> None:
+def test_rescue_keeps_non_finite_weights_and_reports_its_own_failure(tmp_path: Path) -> None:
     broken = {"model.w": torch.tensor([float("nan")])}
-    assert "not finite" in rescue_weights(broken, {}, stage=1, stages=2, host="w0", folder=tmp_path)
+    assert "are in" in rescue_weights(broken, {}, stage=1, stages=2, host="w0", folder=tmp_path)
+    assert load_file(next(tmp_path.rglob("*.safetensors")))["w"].isnan().all()
     fine, nowhere = {"model.w": torch.ones(2)}, tmp_path / "nowhere"
     assert "nor could" in rescue_weights(fine, {}, stage=1, stages=2, host="w0", folder=nowhere)
 
