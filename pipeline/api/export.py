@@ -13,6 +13,7 @@ import shutil
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from safetensors import SafetensorError
 from safetensors.torch import save_file
@@ -20,13 +21,14 @@ from torch import Tensor, nn
 
 from pipeline.api.export_configs import configs_of, one_line, tolerate_bad_configs
 from pipeline.api.export_files import is_exported_file, replace_export
-from pipeline.api.final_weights import like, values_by_id
+from pipeline.api.final_weights import IS_NONE, like, put_missing_state, values_by_id
 from pipeline.core.io.atomic_write import atomic_replace, describe_write_error, fsync_directory
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel, owner_of
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.units import copy_modules
+from pipeline.stage.state_dict import EXTRA_STATE, packed
 from pipeline.train.checkpointing.export_metadata import METADATA, transformers_config, write_config
 
 logger = get_logger(__name__)
@@ -36,7 +38,7 @@ WEIGHTS_FILE = "model.safetensors"
 
 def export_model(
     model: nn.Module | LayeredModel,
-    weights: Mapping[str, Tensor],
+    weights: Mapping[str, Any],
     path: str | os.PathLike[str],
     *,
     init: str | None = None,
@@ -52,16 +54,20 @@ def export_model(
     if not isinstance(path, str | os.PathLike):
         raise UserError(f"export was given a {type(path).__name__}; expected a path")
     target = Path(path).expanduser()
+    weights = {name: packed(each) for name, each in weights.items()}
     source = model.recipe.template if isinstance(model, CutModel) else model
     if isinstance(source, LayeredModel):
         tied = {name: weights[owner_of(source, name)] for name in source.ties}
-        written = _write_state(_finite({**weights, **tied}), target)
+        tensors = {name: each for name, each in weights.items() if not name.endswith(IS_NONE)}
+        written = _write_state(_finite(tensors | tied), target)
         write_config(transformers_config(source), written)
         return written
     values = values_by_id(source, weights)
     trained = copy_modules(
         source, lambda tensor: like(tensor, values[id(tensor)]) if id(tensor) in values else tensor, configs_of(source)
     )
+    put_missing_state(trained, weights)
+    trained.register_state_dict_post_hook(_pack_extra_state)  # type: ignore[no-untyped-call]
     _finite(dict(trained.named_parameters()))
     if not hasattr(trained, "save_pretrained") or target.suffix == ".safetensors":
         return _write_state(trained.state_dict(), target)
@@ -83,6 +89,16 @@ def _save_pretrained(model: nn.Module, target: Path, directory: Path) -> None:
             f"warning: save_pretrained failed ({one_line(error)}); {target / WEIGHTS_FILE} has the weights alone, "
             "for load_state_dict"
         )
+
+
+def _pack_extra_state(model: nn.Module, state: dict[str, Any], prefix: str, metadata: Any) -> None:
+    """Turn the extra state in a state dict into tensors, as safetensors needs them."""
+    for name in [name for name in state if name.endswith(EXTRA_STATE)]:
+        try:
+            state[name] = packed(state[name])
+        except TypeError as error:
+            logger.warning(f"{name} is left out of the export: {error}")
+            del state[name]
 
 
 def _finite(weights: Mapping[str, Tensor]) -> Mapping[str, Tensor]:

@@ -19,19 +19,26 @@ from pipeline.cluster.world import World
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.units import named_state
 from pipeline.stage.stage import Stage
+from pipeline.stage.state_dict import find_homes
 from pipeline.train.trainer import Trainer
 
-Weights = dict[str, Tensor]  # by name in the whole model, on the CPU; a tied weight under one of its names
+Weights = dict[str, Tensor]  # by name in the whole model; a tied weight under one of its names
+IS_NONE = "._is_none"  # follows the name of a buffer that is None, in an entry of `Weights` without a meaningful value
 
 
-def stage_weights(stage: Stage) -> Weights:
-    """Return a copy of the weights that a stage owns. Frozen parameters on the CPU are not copied."""
-    frozen = stage.weights.frozen
-    named = {name.removeprefix("model."): each for name, each in stage.model_state().items()}
+def stage_weights(stage: Stage, *, copy: bool = True) -> Weights:
+    """Return the state that a stage owns: a copy on the CPU, or else views of the live tensors."""
+    live = {name.removeprefix("model."): each.detach() for name, each in stage.model_state().items()}
+    unset = [name for name, home in stage.homes().items() if home.is_unset]
+    live |= {name.removeprefix("model.") + IS_NONE: torch.zeros(1, device="cpu") for name in unset}
+    return _copied(live, stage) if copy else live
+
+
+def _copied(weights: Weights, stage: Stage) -> Weights:
+    """Copy a stage's weights to the CPU, except the frozen parameters that are there."""
     return {
-        name: each.detach().to("cpu", copy=name not in frozen, memory_format=torch.contiguous_format)
-        for name, each in named.items()
-        if isinstance(each, Tensor)
+        name: each.to("cpu", copy=name not in stage.weights.frozen, memory_format=torch.contiguous_format)
+        for name, each in weights.items()
     }
 
 
@@ -42,7 +49,7 @@ def collect_weights(trainer: Trainer, own: Weights, *, on_disk: bool = False) ->
     other stages of its pipeline. If it is lost meanwhile, the next one takes over.
 
     Args:
-        own: this rank's `stage_weights`.
+        own: this rank's `stage_weights`, which may be live: the main rank copies them, and the others only send them.
         on_disk: keep what is received in a temporary file, for a model that may not fit into memory.
     """
     collectives, world = trainer.collectives, trainer.world
@@ -56,7 +63,7 @@ def collect_weights(trainer: Trainer, own: Weights, *, on_disk: bool = False) ->
             else None
         )
         if collectives.any_of(found is not None):
-            return found
+            return None if found is None else found | _copied(own, trainer.stage)
 
 
 def _gather(own: Weights, world: World, receiver: int, on_disk: bool) -> Weights | None:
@@ -99,6 +106,15 @@ def put_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
         elif id(tensor) in values:
             tensor.data = values[id(tensor)].to(tensor.device)
     _replace(model, replacements)
+    put_missing_state(model, weights)
+
+
+def put_missing_state(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
+    """Give the model its extra state, and the buffers that were None or have become None."""
+    device = next((each.device for each in model.parameters() if not each.is_meta), None)
+    for name, home in sorted(find_homes([("", model)]).items(), key=lambda item: item[1].is_extra):
+        if name + IS_NONE in weights or (name in weights and home.buffer is None):
+            home.write(weights.get(name), device)
 
 
 def release_weights(model: nn.Module, cut: CutModel) -> None:

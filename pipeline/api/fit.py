@@ -182,8 +182,9 @@ class _FitHooks(RunHooks):
         validations = trainer.collectives.from_last_stage(trainer.log.curves()["validations"])
         self.val_losses = tuple(float(value) for _, value in validations)
         if not self._one_process:
-            self.own = stage_weights(trainer.stage)
-            self.all = collect_weights(trainer, self.own, on_disk=self._on_meta)
+            live = stage_weights(trainer.stage, copy=False)
+            self.all = collect_weights(trainer, live, on_disk=self._on_meta)
+            self.own = {name: (self.all or live)[name] for name in live}
         elif trainer.world.pipeline == trainer.replicas.writer_pipeline:
             self.own.update(stage_weights(trainer.stage))
             self.all = self.own

@@ -18,10 +18,10 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError, attempt
 from pipeline.settings import Settings
+from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.bound import MEMBER_LISTS
 from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train.checkpointing.directory import checkpoints, find_latest
-from pipeline.train.checkpointing.json_state import decode, encode
 from pipeline.train.checkpointing.resume import ResumeState, find_resume_state
 from pipeline.train.lr.user_scheduler import same_schedule
 from pipeline.train.stepped import LOOP_STATE, SteppedTrainer

@@ -127,7 +127,7 @@ class LoopRank:
 
     def _export(self, path: Path) -> None:
         trainer = self.trainer
-        weights = stage_weights(trainer.stage)
+        weights = stage_weights(trainer.stage, copy=self._world.size == 1)
         whole = weights if self._world.size == 1 else collect_weights(trainer, weights, on_disk=self._on_meta)
         result = Result(settings=trainer.settings, weights=whole, _model=self._model)
         trainer.raise_on_all(attempt(lambda: result.export(path)))

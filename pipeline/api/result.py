@@ -7,13 +7,16 @@ import socket
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 
 from pipeline.api.export import export_model
+from pipeline.api.final_weights import IS_NONE
 from pipeline.core.log import get_logger
 from pipeline.models.layered import LayeredModel
 from pipeline.settings import Settings
+from pipeline.stage.state_dict import unpacked
 
 logger = get_logger(__name__)
 
@@ -26,14 +29,21 @@ class Result:
         steps: the number of optimiser steps of the run, including those before a resume.
         val_losses: the loss of every validation.
         settings: all options of the run.
-        weights: on the main rank, the final parameters and buffers by name; a tied one has one of its names.
+        weights: on the main rank, the final state dict; a tied weight has one of its names.
     """
 
     steps: int = 0
     val_losses: tuple[float, ...] = ()
     settings: Settings = field(repr=False)
-    weights: Mapping[str, Tensor] | None = field(default=None, repr=False)
+    weights: Mapping[str, Any] | None = field(default=None, repr=False)
     _model: nn.Module | LayeredModel = field(repr=False)
+    _unset: dict[str, Any] = field(default_factory=dict, init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        if self.weights is not None:
+            self._unset.update({name: each for name, each in self.weights.items() if name.endswith(IS_NONE)})
+            state = {name: unpacked(each) for name, each in self.weights.items() if name not in self._unset}
+            object.__setattr__(self, "weights", state)
 
     @property
     def is_main(self) -> bool:
@@ -56,6 +66,6 @@ class Result:
         """
         if self.weights is None:
             return None
-        written = export_model(self._model, self.weights, path, init=self.settings.init)
+        written = export_model(self._model, {**self.weights, **self._unset}, path, init=self.settings.init)
         logger.info("exported %s on %s", written, os.environ.get("HETURUN_HOST") or socket.gethostname())
         return written

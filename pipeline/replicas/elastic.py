@@ -6,7 +6,7 @@
              └────── the synchroniser runs after updates ────────┘
 
 A pipeline's segment ends when the coordinator has no batch left for it, at the same batch on all its stages. All live
-replicas of each stage then average their weights.
+replicas of each stage then average their weights and norm statistics, and copy the first one's other buffers.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from torch import Tensor
 
 from pipeline.coordination.rpc.errors import JobOver
 from pipeline.coordination.rpc.retry import Backoff
+from pipeline.core.peers import Group
 from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.data.batch_dispatch import BatchDispatcher, DispatchedSampler
 from pipeline.data.epochs import Segments
@@ -50,6 +51,8 @@ class ElasticReplicas:
         per_replica_momentum: whether the state of the optimiser, or of lagged clipping, differs between replicas.
         follows_team_leader: whether it rejoins as a copy of its team's first pipeline, which waits for it.
         interruptible: whether segments may end early, for unscheduled checkpoints.
+        copy_buffers: gives a group the buffers of its first member, and returns False if a member was lost.
+        take_group: returns, once, the group whose buffers are to be equal after the last update, if there is one.
         now, pause: the clock and its sleep; the simulators replace them.
 
     Attributes:
@@ -74,6 +77,8 @@ class ElasticReplicas:
         per_replica_momentum: bool = False,
         follows_team_leader: bool = False,
         interruptible: bool = False,
+        copy_buffers: Callable[[Group], bool] = lambda group: True,
+        take_group: Callable[[], Group | None] = lambda: None,
         now: Callable[[], float] = perf_counter,
         pause: Callable[[float], object] = sleep,
     ) -> None:
@@ -86,7 +91,7 @@ class ElasticReplicas:
         self._reset_sync, self._on_rejoin = begin, on_rejoin
         self._per_replica_momentum, self._follows_team_leader = per_replica_momentum, follows_team_leader
         self._timeout_s, self._now, self._pause = timeout_s, now, pause
-        self._interruptible = interruptible
+        self._interruptible, self._copy_buffers, self._take_group = interruptible, copy_buffers, take_group
         self._state: ReplicaState
         self._last_batch_index = 0  # the global index of the last batch trained here
         self._live: Sequence[int] = ()
@@ -239,6 +244,7 @@ class ElasticReplicas:
         )
 
     def after_update(self, assignment: BatchAssignment, microbatch: int) -> None:
+        self.share_buffers()
         k = microbatch // self._sampler.microbatches
         batch_index = self._last_batch_index = assignment.batch_index(k)
         if self._group.stage == 0:
@@ -248,6 +254,11 @@ class ElasticReplicas:
             self._group.event_log.note("update", k=k, ticket=batch_index, mixed=mixed, **self.sync.notes())
         if self._probe.enabled:
             self._probe.updated(self._segments.update(batch_index) + 1)
+
+    def share_buffers(self) -> None:
+        group = self._take_group()
+        if group is not None:
+            self._copy_buffers(group)
 
     def request_sync_point(self) -> None:
         """Ask the coordinator to end the current segment at the next update that it can; safe from any thread."""
@@ -307,6 +318,8 @@ class ElasticReplicas:
             lost = client.lost_servers
             settle = self.sync.settle(local, group)
             mean = drive_generator(settle, self._group.comm_context)  # None: the survivors try again
+            if not self._copy_buffers(group):
+                mean = None
             # Replicated servers may differ in their last bits, so all workers must have read the same ones. The gather
             # spans all stages: none begins the next segment while another still averages.
             read = None if mean is None or lost != client.lost_servers else sorted(lost)

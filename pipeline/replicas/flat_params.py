@@ -15,6 +15,7 @@ from torch import Tensor
 from pipeline.stage.optim.gradient_stash import GradientStash
 from pipeline.stage.optim.state import momenta
 from pipeline.stage.stage import Stage
+from pipeline.stage.state_dict import averaged_homes, floating_buffers
 from pipeline.sync.protocol import Part
 
 
@@ -26,7 +27,7 @@ class StageVector:
     Args:
         gradients: append the gradients that are stashed for parameter servers, laid out like the weights.
         state: append the floating-point optimiser state that is shaped like its parameter.
-        buffers: append the floating-point buffers.
+        buffers: append the running means and variances of norm layers.
     """
 
     def __init__(self, stage: Stage, *, gradients: bool = False, state: bool = False, buffers: bool = False) -> None:
@@ -36,7 +37,7 @@ class StageVector:
             optimizer.kept if gradients and isinstance(optimizer, GradientStash) else list
         )
         self._state: Callable[[], list[Tensor]] = self._optimizer_state if state else list
-        self._buffers = stage.floating_buffers() if buffers else []
+        self._statistics = averaged_homes(stage.modules) if buffers else []
         flats = stage.weights.newest.flats
         self._sizes = {dtype: flat.numel() for dtype, flat in flats.items()}
         self._dtype = reduce(torch.promote_types, flats, torch.float32 if len(flats) != 1 else next(iter(flats)))
@@ -155,7 +156,7 @@ class StageVector:
         return [tensor for tensors in filled for tensor in tensors]
 
     def _extras(self) -> list[Tensor]:
-        return [*self._stashed(), *self._state(), *self._buffers]
+        return [*self._stashed(), *self._state(), *floating_buffers(self._statistics)]
 
     def _pairs(self, x: Tensor) -> list[tuple[Tensor, Tensor]]:
         """Pair each live tensor with its slice of `x`."""

@@ -83,8 +83,11 @@ class Replicas(Protocol):
     def after_update(self, assignment: BatchAssignment, microbatch: int) -> None:
         """Record the optimiser step that ended with `microbatch`."""
 
+    def share_buffers(self) -> None:
+        """Give the replicas that average all their gradients the first one's buffers; `after_update` includes it."""
+
     def final_sync(self) -> None:
-        """Give all replicas the same weights and running statistics at the end of a segment."""
+        """Give all replicas the same weights, buffers and extra state at the end of a segment."""
 
     def next_segment(self) -> None:
         """Leave the sync point, and advance `segment`."""

@@ -257,6 +257,7 @@ class SynchroniserReducer:
         self._early = None if early is None else early(self._send_early)
         self._background_runner, self._now = background_runner, now
         self._group: Group | None = None  # of the current update
+        self._combined: Group | None = None  # of the last one
         self.bytes_sent = 0  # the peer-to-peer transport counts them
 
     @property
@@ -320,7 +321,7 @@ class SynchroniserReducer:
             group = None  # it joins a group itself, after its push
         elif group is None:
             group = self._join()
-        started = self._now()
+        started, self._combined = self._now(), group
         slots, gradients = self._weights.slots, self._weights.gradients
         present = {slot.name: g for slot, g in zip(slots, gradients, strict=True) if g is not None}
         flat = self._vector.joined(present) if self._early is None else self._early.finish()
@@ -337,6 +338,11 @@ class SynchroniserReducer:
             if combined is not None and (combined is not flat or decay_only):
                 self._set_gradients(combined, {part.name for part in unused})
         self._comm_context.stats.add_time(mixing_s=self._now() - started)
+
+    def take_group(self) -> Group | None:
+        """Return the group that combined the last update's gradients, unless it was taken already."""
+        group, self._combined = self._combined, None
+        return group
 
     def _set_gradients(self, combined: Tensor, unused: Collection[str]) -> None:
         parts, weights = self._vector.parameters(combined), self._weights

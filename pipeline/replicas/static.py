@@ -1,6 +1,7 @@
 """Replicas of a static job: they all-reduce their gradients, and so always have the same weights.
 
-Only BatchNorm's running statistics differ between them. These are averaged at every sync point.
+The running statistics of norm layers are averaged at every sync point. All other buffers follow the first pipeline's
+between any two updates.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from torch import Tensor
 from pipeline.data.batch_assignment import BatchAssignment, StaticBatchIndices
 from pipeline.data.epochs import Segments
 from pipeline.data.sampler import TrainSampler
+from pipeline.replicas.buffers import SharedBuffers
 from pipeline.replicas.collectives import StaticCollectives
 from pipeline.replicas.early_stop import BatchGate
 from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
@@ -23,6 +25,7 @@ from pipeline.replicas.protocol import Participants, ReplicaState
 from pipeline.replicas.reducer import GradientReducer
 from pipeline.stage.executor import NoMixer, NoReducer, Reducer
 from pipeline.stage.stage import Stage
+from pipeline.stage.state_dict import averaged_homes, floating_buffers
 
 
 class StaticReplicas:
@@ -64,7 +67,7 @@ class StaticReplicas:
             begin=start * plan.microbatches,
             end=end * plan.microbatches,
         )
-        self.gate = BatchGate()
+        self.gate, self._buffers = BatchGate(), SharedBuffers(stage)
         self.unaveraged: dict[str, Tensor] = {}
         self.reducer, self.mixer = self._make_reducer(late), NoMixer()
 
@@ -85,7 +88,8 @@ class StaticReplicas:
         )
 
     def initial_sync(self, state: ReplicaState) -> None:
-        """Do nothing: all replicas were initialised from the same seed."""
+        """Copy only what a forward may change: all replicas were initialised with the same weights."""
+        self.share_buffers()
 
     def rejoin_if_fenced(self) -> AbstractContextManager[None]:
         return nullcontext()
@@ -96,7 +100,11 @@ class StaticReplicas:
         return replace(self._assignment, first=first, batch_indices=self.gate)
 
     def after_update(self, assignment: BatchAssignment, microbatch: int) -> None:
-        return None
+        self.share_buffers()
+
+    def share_buffers(self) -> None:
+        if self._pipelines > 1:
+            self._buffers.broadcast(self._collectives.column())
 
     @torch.no_grad()
     def final_sync(self) -> None:
@@ -105,7 +113,8 @@ class StaticReplicas:
             self._assignment.segments.end_early(self.segment, self.gate.stop)
         if self._pipelines == 1:
             return
-        buffers = self._stage.floating_buffers()
+        self.share_buffers()
+        buffers = floating_buffers(averaged_homes(self._stage.modules))
         if not buffers:
             return
         flat = torch.cat([buffer.flatten() for buffer in buffers])

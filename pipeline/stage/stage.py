@@ -35,7 +35,7 @@ from pipeline.stage.optim.state import fill_missing, momenta, reset, state_keys
 from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.stage.split_backward import backward_inputs
-from pipeline.stage.state_dict import BufferBackup, buffer_names, copied, floating_buffers, model_state
+from pipeline.stage.state_dict import BufferBackup, Home, copied, find_homes, model_state, read_homes
 from pipeline.stage.tied_weights import Tie, borrow
 from pipeline.stage.weights import Version, Weights, parameter_refs
 from pipeline.transport.protocol import Tensors
@@ -484,13 +484,6 @@ class Stage:
         groups = zip(self._groups, self.optimizer.param_groups, strict=True)
         return self.weights.newest.leaves[slot], next(group for slots, group in groups if slot in slots["slots"])
 
-    def floating_buffers(self) -> list[Tensor]:
-        """Return the live running means and variances as `.data`, since autograd saves but never reads them.
-
-        Non-persistent buffers, such as uncommitted deferred statistics, are left out.
-        """
-        return floating_buffers(self.modules)
-
     # --- evaluation and state
 
     @torch.no_grad()
@@ -526,10 +519,23 @@ class Stage:
         """Continue from sums that were taken before an evaluation."""
         self._sums.values = sums
 
-    def model_state(self) -> dict[str, Tensor]:
-        """Return views of the parameters and persistent buffers, keyed by 'model.' + their name in the whole model."""
+    def homes(self) -> dict[str, Home]:
+        """Return where the buffers and the extra state are kept, by their names in `model_state`."""
+        found = find_homes(self.modules).items()
+        return {f"model.{name}": home for name, home in found if home.buffer is None or not home.buffer.is_meta}
+
+    def restore(self, values: Mapping[str, Tensor | None]) -> None:
+        """Replace the buffers and then the extra state that `values` has, whatever their shapes."""
+        with self._statistics_lock:
+            for name, home in sorted(self.homes().items(), key=lambda item: item[1].is_extra):
+                if name in values:
+                    home.write(values[name], self.device)
+
+    def model_state(self, *, strict: bool = False) -> dict[str, Tensor]:
+        """Return views of the state dict, keyed by 'model.' + the name in the whole model; see `read_homes`."""
         weights, leaves = self.weights, self.weights.newest.leaves
-        state = model_state(self.modules, self._aliases)
+        with self._statistics_lock:
+            state = model_state(self.modules, self._aliases, strict=strict)
         # A backward may have an older version in the modules, and a tied parameter may have its name elsewhere.
         owners = {tie.owner_name for tie in self.ties}
         values = {name: leaves[slot] for name, slot in weights.slot_of.items()} | weights.frozen
@@ -542,11 +548,11 @@ class Stage:
     def snapshot(self, live: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return CPU copies of these state tensors; called by another thread, which blocks updates meanwhile.
 
-        Running statistics are copied between two forwards, which wait only for that small part of the copy.
+        Buffers and extra state are read again between two forwards, which wait only for that small part of the copy.
         """
-        statistics = buffer_names(self.modules) & live.keys()
         with self._statistics_lock:
-            copies = {name: copied(live[name]) for name in statistics}
+            values = read_homes({name: home for name, home in self.homes().items() if name in live})
+            copies = {name: copied(value) for name, value in values.items() if value is not None}
         return {name: copies[name] if name in copies else copied(tensor) for name, tensor in live.items()}
 
     def borrowed_state(self) -> dict[str, Tensor]:

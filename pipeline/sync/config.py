@@ -156,7 +156,7 @@ class AveragingConfig(ReplicaConfig):
         choices=("keep", "average", "reset", "quasi-global"),
         requires_sync=MIXING,
     )
-    sync_buffers: bool = flag(False, "also average BatchNorm's running statistics", requires_sync=MIXING)
+    sync_buffers: bool = flag(False, "also average the running statistics of norm layers", requires_sync=MIXING)
     overlap_sync: bool = flag(
         False,
         "overlap averaging with the next step, and apply the correction afterwards",

@@ -13,6 +13,7 @@ from pipeline.data.epochs import Segments
 from pipeline.data.sampler import TrainSampler, interleaved_sampler
 from pipeline.errors import UserError
 from pipeline.replicas.background import BackgroundRunner, InlineRunner, ThreadRunner
+from pipeline.replicas.buffers import SharedBuffers
 from pipeline.replicas.carrier import mixes_on_device
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.comm_overlap import EarlyGradients, EarlyGradientsFactory
@@ -146,6 +147,8 @@ def _elastic(
     dispatcher = BatchDispatcher(
         elastic_group.client, transport, stage=world.stage, stages=world.num_stages, accumulate=settings.accumulate
     )
+    reducer = _make_reducer(plan, sync, stage, vector, collectives, mixer, uneven=uneven)
+    in_lockstep = sync.acts_on == {"gradients"} and settings.team == 1
     replicas = ElasticReplicas(
         elastic_group,
         late=collectives.joined_late,
@@ -153,7 +156,7 @@ def _elastic(
         plan=sampler,
         dispatcher=dispatcher,
         sync=sync,
-        reducer=_make_reducer(plan, sync, stage, vector, collectives, mixer, uneven=uneven),
+        reducer=reducer,
         mixer=mixer,
         probe=ConsensusProbe(
             elastic_group.client.gather,
@@ -170,6 +173,8 @@ def _elastic(
         per_replica_momentum=mixes and (stage.optimizer_keys != frozenset() or plan.clips_with_lag),
         follows_team_leader=world.pipeline % settings.team > 0,
         interruptible=settings.checkpoint is not None,
+        copy_buffers=partial(SharedBuffers(stage).exchange, context=elastic_group.comm_context),
+        take_group=cast(SynchroniserReducer, reducer).take_group if in_lockstep else lambda: None,
     )
     return SyncComponents(replicas, (SynchroniserState(sync, vector),))
 

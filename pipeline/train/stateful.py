@@ -1,7 +1,8 @@
 """The stateful parts of a rank, in the one list that checkpoints and joining replicas both use.
 
     name           tensors                         values          scope
-    weights        model.<parameter or buffer>                     shared
+    weights        model.<name in the state dict>                  shared
+                   unset.<buffer that is None>
     optimizer      optim.<parameter>.<key>                         per replica
     updates                                        made, skipped   per replica
     loss scale                                     scale ...       shared; float16 only
@@ -25,16 +26,21 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor
 
+from pipeline.core.log import get_logger
 from pipeline.replicas.flat_params import StageVector
 from pipeline.stage.executor import Executor
 from pipeline.stage.lagged_norm import LaggedNorm
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import allocate_state, state_keys
 from pipeline.stage.stage import Stage
+from pipeline.stage.state_dict import Home
 from pipeline.sync.protocol import HasState
 from pipeline.train.lr.plateau import Plateau
 
+logger = get_logger(__name__)
+
 Shapes = Mapping[str, torch.Size]
+UNSET = "unset."  # in place of "model.", for a buffer that is None
 FAMILIES = {"model": "weights", "optim": "the optimizer's", "sync": "the synchroniser's"}
 
 
@@ -64,7 +70,10 @@ class Stateful(Protocol):
         """Return whether it loads tensors of this kind."""
 
     def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
-        """Return tensors to load into: for the offered `shapes` that it accepts, and for all that it requires."""
+        """Return tensors to load into: for the offered `shapes` that it accepts, and for all that it requires.
+
+        A tensor on the meta device stands for a new one, of the offered shape and dtype.
+        """
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
         """Continue from the filled `load_targets` and these values; if both are empty, reset."""
@@ -103,8 +112,12 @@ class States:
         found = ((member.name, member.values()) for member in self.members)
         return {name: values for name, values in found if values}
 
-    def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
-        return {name: target for member in self.members for name, target in member.load_targets(shapes).items()}
+    def load_targets(self, shapes: Shapes, dtypes: Mapping[str, torch.dtype]) -> dict[str, Tensor]:
+        return {
+            name: torch.empty(shapes[name], dtype=dtypes[name], device="cpu") if target.is_meta else target
+            for member in self.members
+            for name, target in member.load_targets(shapes).items()
+        }
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Mapping[str, Any]]) -> None:
         """Pass each member its part of the filled `load_targets` and of the values."""
@@ -119,7 +132,8 @@ class States:
         Raises:
             ValueError: the state is of another stage or model.
         """
-        targets = self.load_targets({name: tensor.shape for name, tensor in tensors.items()})
+        shapes = {name: tensor.shape for name, tensor in tensors.items()}
+        targets = self.load_targets(shapes, {name: tensor.dtype for name, tensor in tensors.items()})
         missing = sorted(targets.keys() - tensors.keys())
         if missing:
             raise ValueError(f"the state of another stage was given: it has no {missing[0]}")
@@ -152,11 +166,11 @@ def kind_of(name: str) -> str:
     ('model', 'optim.exp_avg', 'sync.sums')
     """
     family = name.partition(".")[0]
-    return family if family == "model" else f"{family}.{name.rpartition('.')[2].partition('-')[0]}"
+    return "model" if name.startswith(("model.", UNSET)) else f"{family}.{name.rpartition('.')[2].partition('-')[0]}"
 
 
 class WeightsState:
-    """Parameters and persistent buffers, frozen ones too, under the unsplit model's names."""
+    """Parameters, frozen ones too, persistent buffers and extra state, under the unsplit model's names."""
 
     name, shared, kinds = "weights", True, frozenset({"model"})
 
@@ -164,7 +178,14 @@ class WeightsState:
         self._stage = stage
 
     def tensors(self) -> dict[str, Tensor]:
-        return self._stage.model_state()
+        """Return the state; raises `UserError` if a module's extra state cannot be stored."""
+        unset = [name for name, home in self._stage.homes().items() if home.is_unset]
+        return self._stage.model_state(strict=True) | {_unset(name): torch.zeros(1, device="cpu") for name in unset}
+
+    def _changeable(self) -> dict[str, Home]:
+        return {
+            name: home for name, home in self._stage.homes().items() if home.is_persistent and not home.is_statistic
+        }
 
     def values(self) -> dict[str, Any]:
         return {}
@@ -175,14 +196,30 @@ class WeightsState:
     def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
         """Return the live tensors' `.data`: autograd has saved the running statistics, but never reads them.
 
-        Copies of tied parameters are included if the owner's tensor is offered.
+        Copies of tied parameters are included if the owner's tensor is offered. Other buffers and extra state take the
+        offered shape.
         """
         self._stage.make_writable()
         borrowed = {name: tensor for name, tensor in self._stage.borrowed_state().items() if name in shapes}
-        return {name: tensor.data for name, tensor in (self._stage.model_state() | borrowed).items()}
+        targets = {name: tensor.data for name, tensor in (self._stage.model_state() | borrowed).items()}
+        for name, home in self._changeable().items():
+            stored = next((each for each in (name, _unset(name)) if each in shapes), None)
+            if stored == name and not home.takes_any_shape and name in targets and shapes[name] != targets[name].shape:
+                logger.warning(f"the buffer {name} takes its stored shape, {tuple(shapes[name])}")
+            if stored is not None or home.is_extra:  # without stored extra state, the module keeps its own
+                targets.pop(name, None)
+            if stored is not None:
+                targets[stored] = torch.empty(0, device="meta")
+        return targets
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        return None  # they were loaded in place
+        """Load the buffers and the extra state; all else was loaded in place."""
+        names = [name for name in self._changeable() if name in tensors or _unset(name) in tensors]
+        self._stage.restore({name: tensors.get(name) for name in names})
+
+
+def _unset(name: str) -> str:
+    return UNSET + name.removeprefix("model.")
 
 
 class OptimizerState:

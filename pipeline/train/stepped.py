@@ -191,7 +191,8 @@ class SteppedTrainer(Trainer):
 
     def end_batch(self) -> None:
         """Report this pipeline's next batch as done, with or without a step; called by all its stages."""
-        self.replicas.after_update(self.assignment, self._counted * self.plan.microbatches)
+        if self.collectives.is_elastic:
+            self.replicas.after_update(self.assignment, self._counted * self.plan.microbatches)
         self._counted += 1
 
     def end_pass(self, planned: PassPlan, *, finished: bool) -> None:
@@ -217,7 +218,7 @@ class SteppedTrainer(Trainer):
         )
 
     def average_statistics(self) -> None:
-        """Average the running statistics of static replicas, if there was a step since the last time."""
+        """Give static replicas the same buffers, if there was a step since the last time."""
         if not self._is_averaged and not self.collectives.is_elastic:
             self.replicas.final_sync()
         self._is_averaged = True
@@ -233,6 +234,7 @@ class SteppedTrainer(Trainer):
         """
         started = perf_counter()
         self.live_stats.begin(self.samples)
+        self.replicas.share_buffers()  # as late as in DDP, so that the caller has seen this replica's own
         weights = self._from_stage(0, weights)
         numbers = self._supply_step(inputs, weights)
         self.executor.run(schedules.program(self.plan.schedule, self._spec, self.world.stage, numbers))

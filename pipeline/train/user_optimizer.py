@@ -20,6 +20,7 @@ from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel
 from pipeline.settings import Settings
+from pipeline.stage.json_state import decode, dtype_name, dtype_named, encode
 from pipeline.stage.optim.base import OptimizerFactory
 from pipeline.stage.optim.bound import MEMBER_LISTS, BoundOptimizer, OptimizerBinder
 from pipeline.stage.optim.checks import check_independent_updates
@@ -30,7 +31,6 @@ from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.weights import Weights
 from pipeline.sync import make_synchroniser
 from pipeline.sync.factory import momentum_before_compression
-from pipeline.train.checkpointing.json_state import decode, dtype_name, dtype_named, encode
 from pipeline.train.lr.schedules import make_optimizer_factory
 
 VALUES = "values-json"

@@ -200,6 +200,12 @@ def read_shapes(checkpoint: str | Path) -> dict[str, torch.Size]:
     return dcp_metadata.shapes(_read_metadata(Path(checkpoint)))
 
 
+def read_dtypes(checkpoint: str | Path) -> dict[str, torch.dtype]:
+    """Return the dtype of every tensor in a checkpoint, by name."""
+    stored = _read_metadata(Path(checkpoint)).state_dict_metadata
+    return {name: item.properties.dtype for name, item in stored.items() if isinstance(item, TensorStorageMetadata)}
+
+
 def load(checkpoint: str | Path, wanted: Mapping[str, Tensor]) -> None:
     """Fill the `wanted` tensors by name, wherever they lie; every rank calls it for itself, no process group needed.
 

@@ -15,9 +15,7 @@ import torch
 from torch import Tensor
 
 from pipeline.stage.stage import Stage
-from pipeline.stage.state_dict import buffer_names
-
-STATISTICS = ("running_mean", "running_var")
+from pipeline.stage.state_dict import STATISTICS, buffer_names
 
 
 class DivergenceCheck:

@@ -153,7 +153,10 @@ class CheckpointManager:
         elif self._settings.init is not None:
             model, live = self._task.model, self._stage.model_state() | self._stage.borrowed_state()
             source = open_source(self._settings.init, model.config)
-            rank_zero_logger.info(load_initial_weights(live, model, source, partial=self._settings.init_partial))
+            partial = self._settings.init_partial
+            rank_zero_logger.info(load_initial_weights(live, model, source, partial=partial, stage=self._stage))
+        if self._settings.checkpoint is not None:
+            self._stage.model_state(strict=True)  # refuse now what the first checkpoint could not store
 
     def _resume(self, resume: ResumeState) -> None:
         from pipeline.train.checkpointing import dcp
@@ -165,7 +168,7 @@ class CheckpointManager:
             values["states"] = without_optimizer(values["states"])
         else:
             check_same_optimizer(values["states"], self._task.optimizer, folder=resume.folder)
-        targets = self._states.load_targets(shapes)
+        targets = self._states.load_targets(shapes, dcp.read_dtypes(resume.folder))
         dcp.load(resume.folder, targets)
         self._states.load(targets, values["states"])
         self._stage.updates = resume.updates - self._stage.skipped_updates
@@ -210,7 +213,8 @@ class CheckpointManager:
         from pipeline.train.checkpointing import dcp
 
         shapes = dcp.read_shapes(found)
-        targets = states.load_targets({name: size for name, size in shapes.items() if kind_of(name).startswith(kinds)})
+        own = {name: size for name, size in shapes.items() if kind_of(name).startswith(kinds)}
+        targets = states.load_targets(own, dcp.read_dtypes(found))
         loaded = {name: torch.empty_like(target) for name, target in targets.items() if name in shapes}
         dcp.load(found, loaded)
         with self._guard:

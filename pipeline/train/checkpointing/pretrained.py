@@ -11,6 +11,7 @@ parameter under any of its names, or under several.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
@@ -23,6 +24,8 @@ from pipeline.core.io.hf_hub import fetch, is_hub_model_id, missing_owner_hint
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel
+from pipeline.stage.stage import Stage
+from pipeline.stage.state_dict import EXTRA_STATE, find_homes, packed
 from pipeline.train.checkpointing.directory import find_latest
 from pipeline.train.checkpointing.weight_names import pair_names
 
@@ -214,7 +217,11 @@ def _open_state_dict(path: Path) -> Source:
         if isinstance(loaded, Mapping) and isinstance(loaded.get(wrapper), Mapping):
             loaded = loaded[wrapper]
     items = loaded.items() if isinstance(loaded, Mapping) else ()
-    tensors = {str(name): tensor for name, tensor in items if isinstance(tensor, Tensor)}
+    tensors = {}
+    for name, value in items:
+        if isinstance(value, Tensor) or str(name).endswith(EXTRA_STATE):
+            with suppress(TypeError):  # the module then keeps its own
+                tensors[str(name)] = packed(value)
     return Source(str(path), {name: tensor.shape for name, tensor in tensors.items()}, tensors.__getitem__)
 
 
@@ -229,16 +236,26 @@ class Names(NamedTuple):
     same: list[tuple[str, str]]
 
 
-def names_of(model: LayeredModel) -> Names:
-    """Return the names of a model's tensors, with the tied ones as pairs."""
+def names_of(model: LayeredModel, offered: Mapping[str, torch.Size]) -> Names:
+    """Return the names of a model's tensors, with the tied ones as pairs.
+
+    Placeholders of buffers take the `offered` shape; extra state and buffers of None are there only if offered.
+    """
     names = Names({}, {}, list(model.ties.items()))
     first: dict[int, str] = {}
+    flexible: dict[str, int] = {}
     for index, block in enumerate(model.blocks):
         for local, tensor in model.skeletons[index].state_dict(keep_vars=True).items():
             name = block.prefix + local
-            names.shapes[name], names.blocks[name] = tensor.shape, index
-            if first.setdefault(id(tensor), name) != name:
-                names.same.append((first[id(tensor)], name))
+            if isinstance(tensor, Tensor) and not name.endswith(EXTRA_STATE):
+                names.shapes[name], names.blocks[name] = tensor.shape, index
+                if first.setdefault(id(tensor), name) != name:
+                    names.same.append((first[id(tensor)], name))
+        homes = find_homes([(block.prefix, model.skeletons[index])]).items()
+        flexible |= {name: index for name, home in homes if home.is_persistent and home.takes_any_shape}
+    for name, theirs in pair_names(names.blocks | flexible, offered).items():
+        if name in flexible:
+            names.shapes[name], names.blocks[name] = offered[theirs], flexible[name]
     return names
 
 
@@ -331,7 +348,7 @@ def check_initial_weights(model: LayeredModel, source: Source, *, partial: bool)
     Raises:
         UserError: the source does not fit the model; the same on every stage.
     """
-    names = names_of(model)
+    names = names_of(model, source.shapes)
     matched = match(names.shapes, source.shapes, same=names.same)
     if source.format == "mxnet" and model.name in UNLIKE_MXNET and not matched.found:
         raise UserError(
@@ -367,19 +384,25 @@ def _check_ties(matched: Match, names: Names, model: LayeredModel, source: Sourc
 # --- loading
 
 
-def load_initial_weights(live: Mapping[str, Tensor], model: LayeredModel, source: Source, *, partial: bool) -> str:
+def load_initial_weights(
+    live: Mapping[str, Tensor], model: LayeredModel, source: Source, *, partial: bool, stage: Stage | None = None
+) -> str:
     """Copy into a stage's `live` tensors ('model.NAME') what the source has for them; return a line about it.
 
     Args:
         partial: whether a head may be left as it is.
+        stage: takes the buffers and the extra state itself, which may change their shapes.
 
     Raises:
         UserError: the source does not fit the model; the same on every stage.
     """
     matched, line = check_initial_weights(model, source, partial=partial)
+    found = {f"model.{name}": theirs for name, theirs in matched.found.items()}
+    homes = {} if stage is None else stage.homes()
     with torch.no_grad():
-        for full, tensor in live.items():
-            theirs = matched.found.get(full.removeprefix("model."))
-            if theirs is not None:
-                tensor.copy_(source.read(theirs))
+        for name, tensor in live.items():
+            if name in found and name not in homes:
+                tensor.copy_(source.read(found[name]))
+    if stage is not None:
+        stage.restore({name: source.read(found[name]) for name in homes if name in found})
     return line

@@ -16,8 +16,8 @@ from pipeline.datasets.streams import Bookmark, StreamReader
 from pipeline.errors import UserError, attempt
 from pipeline.models.replay.criterion import WeightedMean
 from pipeline.replicas.collectives import Collectives
+from pipeline.stage.json_state import decode, encode
 from pipeline.train.checkpointing.directory import find_latest
-from pipeline.train.checkpointing.json_state import decode, encode
 from pipeline.train.plan import RunPlan, Split, Task
 
 logger = get_logger(__name__, rank_zero_only=True)

@@ -27,8 +27,8 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, OneCycleLR, ReduceLROnPl
 from pipeline.core.log import get_logger
 from pipeline.data.sampler import ENDLESS
 from pipeline.errors import UserError
+from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.bound import BoundOptimizer
-from pipeline.train.checkpointing.json_state import decode, encode
 from pipeline.train.plan import RunPlan, Task
 from pipeline.train.stateful import Stateful, ValuesOnly
 

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from pipeline.errors import UserError
 from pipeline.stage.batchnorm import DeferredBatchNorm, defer_batch_norm
 from pipeline.stage.stage import BlockModule, Chunk, Stage, StageOptions
+from pipeline.stage.state_dict import averaged_homes, floating_buffers
 
 SHAPES = {
     "rows": (nn.BatchNorm1d, (12, 3)),
@@ -113,4 +114,4 @@ def test_floating_buffers_exclude_the_deferred_accumulators() -> None:
     block = BlockModule(0, "norm.", nn.BatchNorm1d(3))
     make = partial(torch.optim.SGD, lr=0.1)
     stage = Stage([Chunk([block])], make, device=torch.device("cpu"), options=StageOptions(deferred_batchnorm=True))
-    assert [tuple(buffer.shape) for buffer in stage.floating_buffers()] == [(3,), (3,)]
+    assert [tuple(buffer.shape) for buffer in floating_buffers(averaged_homes(stage.modules))] == [(3,), (3,)]

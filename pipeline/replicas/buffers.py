@@ -1,0 +1,160 @@
+"""Copy buffers and extra state from one replica, the leader, to the others, as DDP broadcasts rank 0's buffers.
+
+Only the statistics of norm layers have a meaningful mean: the entries of a codebook have another order on each
+replica. Replicas first compare descriptions of their values, and then send only the values that differ.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import zlib
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from pipeline.cluster.json_collectives import gather_values
+from pipeline.core.io.safe_parse import parse_json
+from pipeline.core.peers import Group
+from pipeline.replicas.sync_driver import CommContext, drive_generator
+from pipeline.stage.json_state import dtype_name, dtype_named
+from pipeline.stage.stage import Stage
+from pipeline.stage.state_dict import Home, read_homes
+from pipeline.sync.comm_ops import CommGenerator, Exchange
+
+Values = Mapping[str, Tensor | None]
+Description = Mapping[str, Any]  # name -> [dtype, shape, checksum or None if unknown], or None for a buffer of None
+
+UNCHECKED_BYTES = 1 << 20  # on a GPU, sending a buffer up to this size costs less than waiting for its checksum
+ROW_BYTES = 512  # of the partial sums from which a GPU buffer's checksum is computed
+ALIGNMENT = 16  # of the values in a message
+
+
+class SharedBuffers:
+    """The buffers and extra state of a stage that follow the leader; all replicas of the stage call each method."""
+
+    def __init__(self, stage: Stage) -> None:
+        self._stage = stage
+        # Hand-written blocks, such as the LSTM's, keep the state of their own pipeline in non-persistent buffers.
+        self._is_cut = any(chunk.segment is not None for chunk in stage.chunks)
+        self._has_any = bool(self._homes())
+
+    def broadcast(self, group: dist.ProcessGroup) -> None:
+        """Take the values of the first rank of a static group; this costs one small all-reduce if all are equal."""
+        if not self._has_any:
+            return
+        values = self._read()
+        mine = _describe(values)
+        digest = zlib.crc32(json.dumps(mine).encode())
+        extremes = torch.tensor([digest, -digest], device="cpu")
+        dist.all_reduce(extremes, dist.ReduceOp.MAX, group=group)
+        everyone = [mine] if extremes.sum() == 0 else gather_values(mine, group)
+        names, leads = self._to_send(everyone), dist.get_rank(group) == 0
+        if leads:
+            message = self._join(values, names)
+        else:
+            message = torch.empty(sum(_sizes(everyone[0], names)), dtype=torch.uint8, device=self._stage.device)
+        if message.numel():
+            dist.broadcast(message, src=dist.get_global_rank(group, 0), group=group)
+        if not leads:
+            self._write(message, everyone[0], names)
+
+    def exchange(self, group: Group, context: CommContext) -> bool:
+        """Take the values of the first member of an elastic group; return False if a partner was lost meanwhile."""
+        if not self._has_any or len(group.members) == 1:
+            return True
+        leader, *followers = group.members
+        values, leads = self._read(), context.pipeline == leader
+        mine = _describe(values)
+        pairs = [self._with_peer(peer, group, values, mine) for peer in (followers if leads else [leader])]
+        done = [drive_generator(pair, context) for pair in pairs]  # one by one: a lost follower holds up no other
+        return all(done)
+
+    def _with_peer(self, peer: int, group: Group, values: Values, mine: Description) -> CommGenerator[bool]:
+        text = torch.frombuffer(bytearray(json.dumps(mine).encode()), dtype=torch.uint8)
+        replies = yield Exchange({peer: (text,)}, "buffer descriptions", group.round, group.generations)
+        theirs, leads = parse_json(replies[peer][0].numpy().tobytes()), peer != group.members[0]
+        names = self._to_send([mine, theirs] if leads else [theirs, mine])
+        if names:
+            payload = (self._join(values, names),) if leads else ()
+            replies = yield Exchange({peer: payload}, "buffers", group.round, group.generations)
+            if not leads:
+                self._write(replies[peer][0], theirs, names)
+        return True
+
+    def _homes(self) -> dict[str, Home]:
+        return {
+            name: home
+            for name, home in self._stage.homes().items()
+            if not home.is_statistic and (home.is_persistent or self._is_cut)
+        }
+
+    def _read(self) -> Values:
+        values = read_homes(self._homes())
+        return {name: each for name, each in values.items() if each is None or each.layout is torch.strided}
+
+    def _to_send(self, everyone: Sequence[Description]) -> list[str]:
+        """Return the names whose values may differ, given the descriptions of all replicas, the leader's first.
+
+        A non-persistent buffer of unequal shapes is a cache of each replica, such as a table of positions, and stays.
+        """
+        homes, names = self._homes(), []
+        for name, first in everyone[0].items():
+            if all(name in each for each in everyone):
+                found = [each[name] for each in everyone]
+                differs = any(each != first for each in found) or (first is not None and first[2] is None)
+                if differs and (homes[name].is_persistent or _is_alike(found)):
+                    names.append(name)
+        return names
+
+    def _join(self, values: Values, names: Sequence[str]) -> Tensor:
+        device = self._stage.device
+        parts = [_bytes(value).to(device) for name in names if (value := values[name]) is not None]
+        padding = torch.zeros(ALIGNMENT, dtype=torch.uint8, device=device)
+        return torch.cat([padding[:0], *(each for part in parts for each in (part, padding[: -len(part) % ALIGNMENT]))])
+
+    def _write(self, message: Tensor, leader: Description, names: Sequence[str]) -> None:
+        values: dict[str, Tensor | None] = dict.fromkeys(names)
+        for name, part in zip(names, torch.split(message, _sizes(leader, names)) if names else (), strict=True):
+            if leader[name] is not None:
+                dtype, shape, _ = leader[name]
+                values[name] = part.view(dtype_named(dtype))[: math.prod(shape)].view(shape)
+        self._stage.restore(values)
+
+
+def _is_alike(layouts: Sequence[Any]) -> bool:
+    return all(each is not None and each[:2] == layouts[0][:2] for each in layouts)
+
+
+def _sizes(description: Description, names: Sequence[str]) -> list[int]:
+    """Return the bytes that each value takes in a message."""
+    layouts = (description[name] for name in names)
+    sizes = (0 if each is None else dtype_named(each[0]).itemsize * math.prod(each[1]) for each in layouts)
+    return [size + -size % ALIGNMENT for size in sizes]
+
+
+def _describe(values: Values) -> Description:
+    return {
+        name: None if value is None else [dtype_name(value.dtype), list(value.shape), _checksum(value)]
+        for name, value in values.items()
+    }
+
+
+def _checksum(tensor: Tensor) -> int | None:
+    """Return a checksum of the contents, since a write through `.data` leaves no other trace."""
+    if not tensor.is_cpu and tensor.nbytes <= UNCHECKED_BYTES:
+        return None
+    data = _bytes(tensor)
+    if not tensor.is_cpu:
+        whole = len(data) - len(data) % ROW_BYTES
+        words = (data.clone() if data.storage_offset() else data)[:whole].view(torch.int64)
+        data = torch.cat([_bytes(words.view(-1, ROW_BYTES // 8).sum(1)), data[whole:]]).cpu()
+    return zlib.crc32(data.numpy().data)
+
+
+def _bytes(tensor: Tensor) -> Tensor:
+    flat = tensor.detach().reshape(-1)
+    return (flat if flat.stride() == (1,) else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8)

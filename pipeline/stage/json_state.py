@@ -1,0 +1,136 @@
+"""The state of a user's optimiser, scheduler or module as JSON, since checkpoints and replicas exchange no pickles.
+
+Whatever JSON lacks becomes [tag, content]. Functions and unknown objects are not stored: the receiver, which has run
+the same script, keeps its own.
+
+>>> decode(encode({"betas": (0.9, 0.99), 3: float("inf"), "f": abs}), like={"f": round})
+{'betas': (0.9, 0.99), 3: inf, 'f': <built-in function round>}
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from base64 import b64decode, b64encode
+from collections import Counter, OrderedDict, defaultdict, deque
+from dataclasses import fields, is_dataclass
+from functools import partial
+from io import BytesIO
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.optim.lr_scheduler import LRScheduler
+
+KEPT = "kept"
+LISTED = 256  # a tensor with more elements is stored as bytes
+_BINARY: dict[str, Any] = {kind.__name__: kind for kind in (bytes, bytearray, BytesIO)}
+_SEQUENCES: dict[str, Any] = {"size": torch.Size, "list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
+
+
+def encode(value: Any, *, strict: bool = False, records: bool = False) -> Any:
+    """Return `value` as JSON data.
+
+    Args:
+        records: also store the fields of dataclasses and namespaces.
+
+    Raises:
+        TypeError: it contains an object that cannot be stored, and `strict` is set.
+    """
+    inner = partial(encode, strict=strict, records=records)
+    if isinstance(value, np.generic):
+        value = value.item()
+    if isinstance(value, float) and not math.isfinite(value):
+        return ["float", str(value)]
+    if value is None or isinstance(value, bool | int | float | str):
+        return value
+    if isinstance(value, Tensor):
+        flat = value.detach().flatten()
+        if flat.numel() > LISTED or (flat.numel() and flat.is_complex()):
+            data = torch.empty(flat.shape, dtype=flat.dtype, device="cpu").copy_(flat).view(torch.uint8)
+            return ["tensor", [dtype_name(value.dtype), list(value.shape), encode(data.numpy().tobytes())]]
+        return ["tensor", [dtype_name(value.dtype), list(value.shape), encode(flat.tolist())]]
+    if isinstance(value, np.ndarray) and value.dtype.kind in "biufcSU":
+        return ["array", [value.dtype.str, list(value.shape), encode(value.tobytes())]]
+    if type(value) in _BINARY.values():
+        return [type(value).__name__, b64encode(value.getvalue() if isinstance(value, BytesIO) else value).decode()]
+    if isinstance(value, torch.dtype):
+        return ["dtype", dtype_name(value)]
+    if isinstance(value, LRScheduler):  # one that another scheduler wraps
+        return ["scheduler", encode(value.state_dict())]
+    if isinstance(value, dict):
+        pairs = [[inner(key), inner(each)] for key, each in value.items()]
+        return ["counter" if isinstance(value, Counter) else "dict", pairs]
+    if isinstance(value, deque):
+        return ["deque", [value.maxlen, inner(list(value))]]
+    for tag, kind in _SEQUENCES.items():
+        if isinstance(value, kind):
+            return [tag, [inner(each) for each in value]]
+    if records and isinstance(value, SimpleNamespace):
+        return ["record", inner(vars(value))]
+    if records and is_dataclass(value):
+        return ["record", inner({each.name: getattr(value, each.name) for each in fields(value)})]
+    if strict:
+        raise TypeError(f"a {type(value).__name__} cannot be stored")
+    return [KEPT, None]
+
+
+def decode(data: Any, *, like: Any = None, device: torch.device | None = None) -> Any:
+    """Invert `encode`.
+
+    Args:
+        like: the receiver's present value, which supplies what was not stored: functions, classes and devices.
+        device: for tensors that `like` does not have.
+    """
+    if not isinstance(data, list | tuple):
+        return data
+    tag, content = data
+    if tag == "float":
+        return float(content)
+    if tag == "tensor":
+        values, dtype = decode(content[2]), dtype_named(content[0])
+        is_binary = isinstance(values, bytes)
+        flat = torch.frombuffer(bytearray(values), dtype=dtype) if is_binary else torch.tensor(values, dtype=dtype)
+        return flat.reshape(content[1]).to(like.device if isinstance(like, Tensor) and not like.is_meta else device)
+    if tag == "array":
+        return np.frombuffer(decode(content[2]), dtype=content[0]).reshape(content[1]).copy()
+    if tag in _BINARY:
+        return _BINARY[tag](b64decode(content))
+    if tag == "dtype":
+        return dtype_named(content)
+    if tag == "record":
+        record = copy.copy(like) if is_dataclass(like) else SimpleNamespace()
+        for name, each in content[1]:
+            object.__setattr__(record, name, decode(each, like=getattr(record, name, None), device=device))
+        return record
+    if tag in ("dict", "counter"):
+        own, pairs = like if isinstance(like, dict) else {}, [(decode(key), each) for key, each in content]
+        found = {key: decode(each, like=own.get(key), device=device) for key, each in pairs}
+        if isinstance(like, defaultdict):
+            return defaultdict(like.default_factory, found)
+        return Counter(found) if tag == "counter" else OrderedDict(found) if type(like) is OrderedDict else found
+    if tag == "deque":
+        return deque(decode(content[1], device=device), content[0])
+    if tag in _SEQUENCES:
+        present = dict(enumerate(like)) if isinstance(like, list | tuple) else {}
+        items = [decode(each, like=present.get(index), device=device) for index, each in enumerate(content)]
+        is_named = hasattr(like, "_make") and len(like) == len(items)
+        return like._make(items) if is_named else _SEQUENCES[tag](items)
+    if tag == "scheduler" and like is not None:
+        like.load_state_dict(decode(content, like=like.state_dict()))
+    return like
+
+
+def dtype_name(dtype: torch.dtype) -> str:
+    """Return the name of a dtype, such as "float32"."""
+    return str(dtype).removeprefix("torch.")
+
+
+def dtype_named(name: str) -> torch.dtype:
+    """Invert `dtype_name`; raises `ValueError` for any other text."""
+    dtype = vars(torch).get(name)
+    if not isinstance(dtype, torch.dtype):
+        raise ValueError(f"{name!r} is not a dtype")
+    return dtype
