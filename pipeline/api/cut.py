@@ -11,6 +11,7 @@ from torch import nn
 
 from pipeline.api.stored_weights import stored_weights
 from pipeline.cluster.rank_info import identify
+from pipeline.cluster.rendezvous import share_progress
 from pipeline.core.log import logging_rank
 from pipeline.errors import UserError
 from pipeline.models.replay import cut as replay
@@ -34,7 +35,9 @@ def cut(
     Raises:
         UserError: the model cannot be cut.
     """
-    rank = identify(os.environ, hostname=socket.gethostname()).rank
+    me = identify(os.environ, hostname=socket.gethostname())
+    rank = me.rank
+    share_progress(me)
     check_is_cuttable(model)
     if loss is not None and (isinstance(loss, type) or not callable(loss)):
         raise UserError(f"loss is a {type(loss).__name__}; expected a function (model, batch) -> mean loss")

@@ -15,6 +15,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from pipeline.cluster.json_collectives import gather_values
+from pipeline.cluster.world import World
+from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel, build_selected
 from pipeline.models.replay.cut import CutModel
@@ -36,7 +38,7 @@ def share_initial_weights(model: LayeredModel, collectives: Collectives) -> None
     source = _source_of(model)
     group = world.pipeline_group() if collectives.is_elastic else dist.group.WORLD
     if group is not None:
-        _copy_first(_tensors_of(source), group)
+        _copy_first(_tensors_of(source), group, world)
     if collectives.is_elastic:
         _check_same_constants(source, collectives)
 
@@ -66,7 +68,7 @@ def _tensors_of(model: nn.Module) -> dict[str, Tensor]:
     }
 
 
-def _copy_first(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> None:
+def _copy_first(tensors: Mapping[str, Tensor], group: dist.ProcessGroup, world: World) -> None:
     mine = {
         name: [
             f"{tensor.dtype} {tuple(tensor.shape)}",
@@ -74,6 +76,7 @@ def _copy_first(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> None
         ]
         for name, tensor in tensors.items()
     }
+    world.barrier("sharing the initial weights")
     first, *others = gather_values(mine, group)
     for other in others:
         for name in sorted(first.keys() | other.keys()):
@@ -88,6 +91,7 @@ def _copy_first(tensors: Mapping[str, Tensor], group: dist.ProcessGroup) -> None
             value = tensors[name].detach().cpu().contiguous()
             dist.broadcast(as_bytes(value), src=dist.get_global_rank(group, 0), group=group)
             tensors[name].data.copy_(value)
+            report_progress()
 
 
 def _check_same_constants(model: nn.Module, collectives: Collectives) -> None:

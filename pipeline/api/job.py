@@ -7,6 +7,7 @@ import os
 import socket
 import sys
 from collections.abc import Mapping
+from contextlib import redirect_stderr
 from itertools import count
 from pathlib import Path
 from types import TracebackType
@@ -38,12 +39,13 @@ def _report(kind: type[BaseException], error: BaseException, trace: TracebackTyp
     if not isinstance(error, Exception):
         sys.__excepthook__(kind, error, trace)
         return
-    with report_failures():  # Python takes the exit status from its SystemExit
+    # torch.distributed wraps this hook, and drops what it has printed when the SystemExit with the status passes.
+    with redirect_stderr(sys.__stderr__), report_failures():
         raise error
 
 
 def join_job(options: Options) -> World:
-    """Return this process's `World`, which has not selected its device yet. No peer is contacted.
+    """Return this process's `World`, which has not selected its device yet. Only under mpirun are peers contacted.
 
     Without a layout, every process is a pipeline of one stage.
 
@@ -62,6 +64,8 @@ def join_job(options: Options) -> World:
     _check_may_run_again(settings, world)
     if world.size > 1:
         use_threads(world)
+        if world.launcher == "mpirun" and not settings.dry_run:  # no other place can hold the start-up progress
+            world.open_store(None)
     return world
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any
@@ -112,6 +112,13 @@ class LauncherClient:
             return str(self._request({"type": "lookup", "key": key}, timeout_s)["value"])
         except Empty:
             raise TimeoutError(f"nobody published {key!r} within {timeout_s:g} s (rank {self._rank} waited)") from None
+
+    def peek(self, keys: Sequence[str]) -> list[str]:
+        """Return the current value of each key, or "" if it has none."""
+        try:
+            return [str(value) for value in self._request({"type": "peek", "keys": list(keys)}, ACK_S)["values"]]
+        except Empty:
+            raise ConnectionError(f"the launcher did not answer rank {self._rank} within {ACK_S:g} s") from None
 
     def progress(self, done: int, total: int, text: str) -> None:
         """Update the launcher's progress bar. Updates are rate-limited, but the final one is always sent."""

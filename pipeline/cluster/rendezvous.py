@@ -20,21 +20,28 @@ import time
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
 
 from pipeline.cluster.authenticated_store import authenticated, job_key
+from pipeline.cluster.exit_handler import control_channel
+from pipeline.cluster.progress import BOARD, ProgressDeadline, StoreValues
 from pipeline.cluster.rank_info import RankInfo, import_mpi
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.io.stderr_filter import without_stderr_lines
+from pipeline.core.startup import listen_to_progress
 from pipeline.errors import PeerLost, UntrustedMessage, UserError
 
 STORE_KEY = "store"
 _EXCHANGE_BYTES = 4096
 _LOCAL_ADDRESS = "127.0.0.1"
 _PAUSE_S = 1e-3
+_PROBE_S = 1.0
+_EARLY_TIMEOUT_S = 10.0  # of a connection to the store that only reports progress
+_served_early: dict[tuple[str, int], Store] = {}  # by MASTER_ADDR and MASTER_PORT, until the rendezvous takes it
 
 
 class LauncherConnection(Protocol):
@@ -42,6 +49,7 @@ class LauncherConnection(Protocol):
 
     def publish(self, key: str, value: str) -> None: ...
     def lookup(self, key: str, *, timeout_s: float) -> str: ...
+    def peek(self, keys: Sequence[str]) -> list[str]: ...
     def progress(self, done: int, total: int, text: str) -> None: ...
     def failed(self, message: str, *, secondary: bool, status: int | None = None) -> None: ...
     def elastic(self, min_replicas: int) -> None: ...
@@ -204,6 +212,17 @@ def open_store(
         PeerLost: rank 0, which `rank_zero` describes, did not appear in time.
         UserError: an address, a port or the key is unusable.
     """
+    if control is not None and me.store_address is None:
+        return _open_store(me, control, timeout_s=timeout_s, rank_zero=rank_zero, run=run)
+    with BOARD.opening:
+        rendezvous = _open_store(me, control, timeout_s=timeout_s, rank_zero=rank_zero, run=run)
+        BOARD.values = StoreValues(rendezvous.store)
+    return rendezvous
+
+
+def _open_store(
+    me: RankInfo, control: LauncherConnection | None, *, timeout_s: float, rank_zero: str, run: str
+) -> Rendezvous:
     here, key = networks(), job_key(os.environ)
     if me.store_address is not None:
         towards = me.store_address[0] if me.rank else None
@@ -219,6 +238,41 @@ def open_store(
     else:
         store, address, key = _mpi_store(me, here, key, timeout_s=timeout_s, rank_zero=rank_zero)
     return Rendezvous(authenticated(store, key), address, key)
+
+
+def share_progress(me: RankInfo) -> None:
+    """Let the other ranks see this process's start-up phases from now on, also before the rendezvous."""
+    BOARD.rank, BOARD.size, BOARD.reach = me.rank, me.size, partial(_open_early, me)
+    if me.launcher == "heturun":
+        with suppress(ConnectionError):
+            BOARD.values = control_channel()
+    listen_to_progress(BOARD.post if me.size > 1 or me.threads else lambda phase: None)
+
+
+def stop_sharing_progress() -> None:
+    """Let go of the job's store, so that rank 0's port becomes free."""
+    with BOARD.opening:
+        BOARD.reach = lambda: None
+        if isinstance(BOARD.values, StoreValues):
+            BOARD.values = None
+
+
+def _open_early(me: RankInfo) -> StoreValues | None:
+    """Connect to the store at MASTER_ADDR:MASTER_PORT, or serve it on rank 0; None if it is not there yet."""
+    if (place := me.store_address) is None:
+        return None
+    here, key = networks(), job_key(os.environ)
+    if me.rank == 0 and not me.external_store:
+        address = choose_address(os.environ, here, one_host=me.one_host, towards=None)
+        store = _static_store(me, place, address, here, timeout_s=_EARLY_TIMEOUT_S, rank_zero="rank 0")
+        _served_early[place] = store
+    else:
+        try:
+            socket.create_connection(place, _PROBE_S).close()  # torch would retry, and log every failure
+        except OSError:
+            return None
+        store = _connect(place, timeout_s=_EARLY_TIMEOUT_S, rank_zero="rank 0")
+    return StoreValues(authenticated(store, key))
 
 
 def read_value(store: Store, name: str) -> Any:
@@ -239,6 +293,9 @@ def _static_store(
     """Serve or connect to the store at MASTER_ADDR:MASTER_PORT, which belongs to rank 0 or to torchrun."""
     if me.rank or me.external_store:
         return _connect(place, timeout_s=timeout_s, rank_zero=rank_zero)
+    if (store := _served_early.pop(place, None)) is not None:
+        store.set_timeout(timedelta(seconds=timeout_s))
+        return store
     host = listening_address(place[0], address, here, one_host=me.one_host)
     return _serve(host, timeout_s, port=place[1])[0]
 
@@ -270,12 +327,21 @@ def _published_store(
             store, place = _serve(address, timeout_s)
             control.publish(name, json.dumps(place))
             return store
-        host, port = json.loads(control.lookup(name, timeout_s=timeout_s))
+        host, port = json.loads(_lookup(control, name, ProgressDeadline(timeout_s)))
     except ConnectionError as error:
         raise PeerLost(f"the launcher went away: {error}") from error
     except TimeoutError as error:
         raise PeerLost(f"waited {timeout_s:g} s for {who} to publish its address") from error
     return _connect((host, port), timeout_s=timeout_s, rank_zero=who)
+
+
+def _lookup(control: LauncherConnection, name: str, deadline: ProgressDeadline) -> str:
+    while True:
+        try:
+            return control.lookup(name, timeout_s=deadline.poll_s)
+        except TimeoutError:
+            if deadline.expired():
+                raise
 
 
 def pipeline_store(
@@ -348,6 +414,7 @@ def _serve(address: str, timeout_s: float, *, port: int = 0) -> tuple[Store, tup
             is_master=True,
             timeout=timedelta(seconds=timeout_s),
             wait_for_workers=False,
+            multi_tenant=True,  # a script's own init_process_group may then use the same port
             master_listen_fd=listener.detach(),
         )
     return store, (address, port)

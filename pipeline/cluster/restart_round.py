@@ -12,9 +12,9 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Sequence
-from datetime import timedelta
 from typing import Any
 
+from pipeline.cluster.progress import ProgressDeadline, wait_for_keys
 from pipeline.errors import PeerLost, UntrustedMessage
 
 POLL_S = 0.01
@@ -34,7 +34,7 @@ def agree_on_round(store: Any, rank: int, size: int, *, timeout_s: float, name: 
     nonce = secrets.token_hex(8)
     try:
         store.set(f"request/{rank}", nonce)
-        store.wait([f"answer/{nonce}"], timedelta(seconds=timeout_s))
+        wait_for_keys(store, [f"answer/{nonce}"], timeout_s)
         agreed: str = store.get(f"answer/{nonce}").decode()
         store.set(f"confirmed/{agreed}/{rank}", "yes")
     except UntrustedMessage:
@@ -46,10 +46,10 @@ def agree_on_round(store: Any, rank: int, size: int, *, timeout_s: float, name: 
 
 def _announce(store: Any, size: int, timeout_s: float, name: Callable[[Sequence[int]], str]) -> str:
     """Answer every rank's newest request until all have confirmed the round."""
-    agreed, deadline = secrets.token_hex(8), time.monotonic() + timeout_s
+    agreed, deadline = secrets.token_hex(8), ProgressDeadline(timeout_s)
     missing, answered = list(range(1, size)), set[str]()
     while missing := [rank for rank in missing if not store.check([f"confirmed/{agreed}/{rank}"])]:
-        if time.monotonic() >= deadline:
+        if deadline.expired():
             raise PeerLost(f"{name(missing)} {'has' if len(missing) == 1 else 'have'} not joined after {timeout_s:g} s")
         nonces = {store.get(f"request/{rank}").decode() for rank in missing if store.check([f"request/{rank}"])}
         for nonce in nonces - answered:

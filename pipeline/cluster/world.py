@@ -5,7 +5,8 @@
     pipeline 1      3         4         5     a column holds the replicas of a stage: pipeline.replicas
 
 torch.distributed spans either the whole job or, in elastic jobs, only one row, which then depends on no other row.
-Every wait has a timeout whose message names the missing ranks.
+Every wait has a timeout whose message names the missing ranks. The waits of start-up do not time out while any rank
+reports progress (`pipeline.cluster.progress`).
 """
 
 from __future__ import annotations
@@ -25,10 +26,12 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
+from pipeline.cluster.barrier import barrier
 from pipeline.cluster.cpu_limits import available_cores, cgroup_cpu_quota
 from pipeline.cluster.devices import choose_device, cuda_device_count, layout_device
 from pipeline.cluster.exit_handler import abort_mpi, control_channel, is_secondary, report_failures
 from pipeline.cluster.json_collectives import broadcast_value, gather_values_at
+from pipeline.cluster.progress import naming_stalled_phases, wait_for_keys
 from pipeline.cluster.rank_info import RankInfo, identify, import_mpi
 from pipeline.cluster.rendezvous import (
     LauncherConnection,
@@ -38,6 +41,9 @@ from pipeline.cluster.rendezvous import (
     open_store,
     pipeline_store,
     read_value,
+    set_interface,
+    share_progress,
+    stop_sharing_progress,
 )
 from pipeline.cluster.restart_round import agree_on_round
 from pipeline.cluster.slurm_env import unused_tasks
@@ -171,6 +177,7 @@ class World:
         self._pipeline_group: Any = None
         self._communicator: Any = None
         self._visits: Counter[str] = Counter()
+        share_progress(me)
 
     def select_device(self, option: str | None, *, quiet: bool = False) -> None:
         """Choose this rank's device as `--device option` asks, and log the choice unless `quiet`.
@@ -226,6 +233,7 @@ class World:
 
     # --- joining the others
 
+    @naming_stalled_phases()
     def connect(self, *, everybody: bool = True) -> None:
         """Initialise torch.distributed (Gloo) with all ranks, or only with this pipeline's stages. Idempotent.
 
@@ -264,6 +272,7 @@ class World:
             peers = dict(enumerate(self._rendezvous_job(None)))
             store = PrefixStore(f"pipeline {self.pipeline}", self.store)
         elif self.num_stages == 1:
+            set_interface(os.environ, self.address, networks())  # for --replica-transport nccl
             peers = {self.rank: self._peer_info()}
         else:
             peers = self._rendezvous_pipeline(row)
@@ -281,7 +290,8 @@ class World:
 
     def _rendezvous_job(self, control: LauncherConnection | None) -> list[PeerInfo]:
         """Rendezvous with all ranks of the job and check that they are on the layout's hosts."""
-        peers = self._wait_for_all(self._open_store(control), range(self.size))
+        self.open_store(control)
+        peers = self._wait_for_all(self.store, range(self.size))
         self._hosts = tuple(peer.host for peer in peers)
         self._check_hosts()
         return peers
@@ -304,8 +314,10 @@ class World:
         self.shares_gpu, self.oversubscribed = nccl_fails(peers), oversubscribed
         self.uses_nccl = self.device.type == "cuda" and not self.shares_gpu and dist.is_nccl_available()
 
-    def _open_store(self, control: LauncherConnection | None) -> Any:
-        """Open and return the job-wide store."""
+    def open_store(self, control: LauncherConnection | None) -> None:
+        """Open the job-wide store, unless it is open. All ranks call it; `connect` does so where it is needed."""
+        if self.store is not None:
+            return
         run = f"/run {self.earlier_runs}" if self.earlier_runs else ""
         rendezvous = open_store(self.identity, control, timeout_s=self.timeout_s, rank_zero=self._name([0]), run=run)
         self._rendezvous = rendezvous  # the reference keeps the store alive
@@ -315,7 +327,6 @@ class World:
             rounds = PrefixStore(f"heturun/rounds{run}", rendezvous.store)
             attempt = agree_on_round(rounds, self.rank, self.size, timeout_s=self.timeout_s, name=self._name)
         self.store = PrefixStore(f"heturun/{attempt}{run}", rendezvous.store)
-        return self.store
 
     def _peer_info(self) -> PeerInfo:
         return PeerInfo(self.host, self.device.type == "cuda", self.shares_gpu, available_cores())
@@ -325,7 +336,7 @@ class World:
         keys = {rank: f"joined/{rank}" for rank in ranks}
         try:
             store.set(keys[self.rank], self._peer_info().to_text())
-            store.wait(list(keys.values()), timedelta(seconds=self.timeout_s))
+            wait_for_keys(store, list(keys.values()), self.timeout_s)
             return [PeerInfo.of(read_value(store, key), rank) for rank, key in keys.items()]
         except UntrustedMessage:
             raise
@@ -388,19 +399,25 @@ class World:
             self._communicator = everyone if whole else everyone.Split(self.pipeline, self.stage)
         return self._communicator if self._communicator.Get_size() == self.num_stages else None
 
-    def barrier(self) -> None:
-        """Return when all ranks have called it; after `connect`."""
-        if self.size > 1:
-            with self.waiting("a barrier", range(self.size)):
-                dist.monitored_barrier(timeout=timedelta(seconds=self.timeout_s))
+    def barrier(self, what: str = "a barrier") -> None:
+        """Wait for all ranks that torch.distributed spans, for as long as any rank reports start-up progress.
+
+        Call it between a start-up phase and any direct use of torch.distributed, whose timeouts are fixed.
+        """
+        if self._spans_job or self._pipeline_group is not None:
+            row = [self.rank_of(self.pipeline, stage) for stage in range(self.num_stages)]
+            with naming_stalled_phases(), self.waiting(what, range(self.size) if self._spans_job else row):
+                barrier(dist.group.WORLD, self.timeout_s)
 
     def broadcast_from_zero(self, value: Any) -> Any:
         """Return rank 0's JSON-able `value`; all ranks call it, after `connect`."""
+        self.barrier("a value of rank 0")
         with self.waiting("a value of rank 0", [0]):
             return broadcast_value(value, self._world_group(), source=0)
 
     def gather_to_zero(self, value: Any) -> list[Any] | None:
         """Return every rank's JSON-able `value` on rank 0, and None on the others; all call it, after `connect`."""
+        self.barrier("gathering results")
         with self.waiting("gathering results", range(self.size)):
             return gather_values_at(value, self._world_group(), receiver=0)
 
@@ -412,21 +429,22 @@ class World:
         """Turn a failed wait for `ranks` into a `PeerLost` that names the ranks that have not reached this point."""
         key = f"at/{what}/{len(ranks)}/"
         self._visits[key] += 1
-        visit = self._visits[key]
+        visit, store = self._visits[key], self._pipeline_store if self.store is None else self.store
         try:
-            if self.store is not None:
-                self.store.set(f"{key}{self.rank}", str(visit))
+            if store is not None:
+                store.set(f"{key}{self.rank}", str(visit))
             yield
         except RuntimeError as error:
             if isinstance(error, PeerLost) or not is_secondary(error):
                 raise
-            missing = self._missing(lambda rank: self._visit(f"{key}{rank}") >= visit, ranks)
+            missing = self._missing(lambda rank: self._visit(store, f"{key}{rank}") >= visit, ranks)
             why = " ".join(str(error).split())
             waited = f"gone away or kept the others waiting for {self.timeout_s:g} s"
             raise PeerLost(f"{what}: {missing} {waited} ({why})") from error
 
-    def _visit(self, key: str) -> int:
-        found = read_value(self.store, key) if self.store.check([key]) else 0
+    @staticmethod
+    def _visit(store: Any, key: str) -> int:
+        found = read_value(store, key) if store.check([key]) else 0
         return found if isinstance(found, int) else 0
 
     # --- the rest
@@ -437,6 +455,7 @@ class World:
             self._leave_store()
         if self._pipeline_group is not None or self._spans_job:
             dist.destroy_process_group()
+        stop_sharing_progress()
         self.store = self._pipeline_group = self._pipeline_store = self._rendezvous = None
         self._spans_job = self._connected = False
 

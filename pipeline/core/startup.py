@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from time import perf_counter
 
 from pipeline.core.log import get_logger
@@ -13,6 +14,8 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 _PAUSED_THRESHOLD = 1_000_000  # allocations between collections; finite, in case nothing resumes the collector
 _saved_thresholds: list[tuple[int, int, int]] = []
+_phase: ContextVar[str] = ContextVar("startup_phase", default="")  # per thread: workers may be threads
+_listeners: list[Callable[[str], None]] = []
 
 
 def pause_gc() -> None:
@@ -35,13 +38,27 @@ def resume_gc() -> None:
 
 @contextmanager
 def startup_phase(name: str) -> Iterator[None]:
-    """Log a phase, named as in "tracing the model", when it begins and when it ends."""
+    """Log a phase, named as in "tracing the model". If it stalls, the other ranks' timeout messages name it."""
     logger.info(name)
-    started = perf_counter()
+    started, token = perf_counter(), _phase.set(name)
     report_progress()
-    yield
+    try:
+        yield
+    finally:
+        _phase.reset(token)
+        report_progress()
     logger.debug(f"{name} took {perf_counter() - started:.1f} s")
 
 
 def report_progress() -> None:
-    """Note that this rank has completed a piece of its start-up, such as one layer."""
+    """Note that this rank has completed a piece of its start-up, such as one layer. It does not block.
+
+    The other ranks' --timeout then starts again.
+    """
+    for listener in _listeners:
+        listener(_phase.get())
+
+
+def listen_to_progress(listener: Callable[[str], None]) -> None:
+    """Call `listener`, in place of any earlier one, with the current phase or "" at every report."""
+    _listeners[:] = [listener]

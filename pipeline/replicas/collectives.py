@@ -162,6 +162,7 @@ class StaticCollectives:
         return self.broadcast_from_zero(value)
 
     def first_problem(self, value: str | None) -> str | None:
+        self.world.barrier("the checks at the start")
         with self.world.waiting("the checks at the start", range(self.world.size)):
             problems: list[str | None] = gather_values(value, self._everyone())
         return next((problem for problem in problems if problem is not None), None)

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from pipeline.cluster.channel import OUTAGE_S
 from pipeline.cluster.json_collectives import broadcast_value, from_envelope, to_envelope
+from pipeline.cluster.progress import ProgressDeadline, naming_stalled_phases
 from pipeline.cluster.rendezvous import read_value
 from pipeline.cluster.world import World
 from pipeline.coordination.rpc.client import Client
@@ -128,9 +129,11 @@ class ElasticCollectives:
         self._joined = False
         self._closing = threading.Event()
         self._nccl: NcclCarrier | None = None
+        self._startup = ProgressDeadline(world.timeout_s)
 
     # --- joining
 
+    @naming_stalled_phases()
     def connect(self) -> None:
         if self._joined:
             return
@@ -167,6 +170,7 @@ class ElasticCollectives:
             on_server=self.elastic_group.on_server,
             max_silence_s=OUTAGE_S,
             on_silent=None if world.control is None else partial(report_silence, world.control.publish),
+            progressed=lambda: not self.elastic_group.has_begun and self._startup.renew(),
         )
         if world.control is not None:
             following = (world.control.lookup, client)
@@ -366,6 +370,7 @@ class ElasticCollectives:
         mine = fit(value, MESSAGE_BYTES) if self.world.is_last_stage else None
         return self.elastic_group.gather("from last", mine, scope="pipeline", fold="given")
 
+    @naming_stalled_phases()
     def broadcast_from_zero(self, value: Any) -> Any:
         """Return the leader's value, or raise its `UserError`; a rank that joins late gets the value of the start."""
         zero: Any = None
@@ -391,6 +396,7 @@ class ElasticCollectives:
             return self.elastic_group.agree("reference", value)
         return value
 
+    @naming_stalled_phases()
     def first_problem(self, value: str | None) -> str | None:
         if not self.joined_late:
             with suppress(Fenced):
@@ -402,6 +408,7 @@ class ElasticCollectives:
         """Return whether any live rank passed True."""
         return bool(self.elastic_group.gather("any of", value, scope="all", fold="any"))
 
+    @naming_stalled_phases()
     def barrier(self) -> None:
         if not self.joined_late or self.elastic_group.has_begun:
             with suppress(Fenced):  # a fenced pipeline finds out again in the training loop

@@ -56,11 +56,13 @@ def _evaluate(settings: Settings, task: Task, world: World, hooks: RunHooks) -> 
     outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
     check_outputs_writable([output for output in outputs if output.name == "export"], rank=world.rank, host=world.host)
     hooks.before_build(collectives)
+    world.barrier("preparing the model")
     shape = plan.shape
     transport = choose_transport(settings.backend, world, edges(plan.schedule, shape), laps=shape.stages_per_worker)
     trainer = Trainer(plan, task, collectives, transport)
     trainer.checkpoints.load()
     hooks.after_load(trainer)
+    collectives.barrier()
     if resume is None and settings.init is None and settings.evaluate:  # else the caller has loaded the model itself
         logger.info("evaluating the weights that the model is built with; --init FILE or --resume DIR evaluates others")
     trainer.evaluate()

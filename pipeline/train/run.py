@@ -205,6 +205,7 @@ def prepare_rank(
     machine.come_back()
     plan, task = _plan_and_check(settings, task, collectives)
     hooks.before_build(collectives)
+    world.barrier("preparing the model")
     links = edges(plan.schedule, plan.shape)
     transport = transport or choose_transport(settings.backend, world, links, laps=plan.shape.stages_per_worker)
     transport = throttled(

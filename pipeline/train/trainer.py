@@ -344,6 +344,7 @@ class Trainer:
             pipeline=world.pipeline, stage=world.stage, steps=self.settings.trace_steps, actions=actions
         )
         self.stage = self._make_stage()
+        world.barrier("building the stages")
         self.stage.name_of = lambda microbatch: self.assignment.name(microbatch)
         self.segments, self.sampler = self._plan_segments()
         components = make_sync_components(

@@ -58,6 +58,10 @@ class KeyValueStore:
         for reply in waiting:
             reply(value)
 
+    def peek(self, keys: Sequence[str]) -> list[str]:
+        with self._lock:
+            return [self._values.get(key, "") for key in keys]
+
     def lookup(self, key: str, reply: Callable[[str], None]) -> bool:
         """Call `reply` with the value, now or once it is published; return whether it was already there."""
         with self._lock:
@@ -316,6 +320,9 @@ class ControlServer:
         elif kind == "lookup":
             if not self._values_store.lookup(message["key"], _reply_with_value(channel, int(message["number"]))):
                 self._deliver(KeyRequested(rank, str(message["key"])))
+        elif kind == "peek":
+            values = self._values_store.peek(message["keys"])
+            _send(channel, {"type": "values", "number": message["number"], "values": values})
         elif kind == "time":
             _send(channel, {"type": "time", "number": message["number"], "now_s": time.time()})
         elif kind == "elastic":

@@ -31,6 +31,7 @@ from pipeline.coordination.rpc.errors import Welcome
 from pipeline.coordination.rpc.future import DeadlineFuture
 from pipeline.coordination.rpc.messages import (
     Bye,
+    ExtendDeadlines,
     Hello,
     JobRules,
     PipelineLost,
@@ -72,6 +73,7 @@ class Client(ClientApi):
         max_silence_s: silence after which the coordinator is lost; by default 5 heartbeat timeouts, at least 10 s.
         on_silent: given if the coordinator may be replaced (`replace_coordinator`). It is called with the coordinator's
             number, repeatedly, once that has been silent for a heartbeat timeout.
+        progressed: called regularly by a thread that waits for a reply. If it returns True, `timeout_s` starts again.
     """
 
     def __init__(
@@ -90,6 +92,7 @@ class Client(ClientApi):
         on_server: Callable[[int], None] = lambda number: None,
         max_silence_s: float | None = None,
         on_silent: Callable[[int], None] | None = None,
+        progressed: Callable[[], bool] = lambda: False,
     ) -> None:
         self.stage, self.pipeline, self.incarnation = stage, pipeline, incarnation
         hello = Hello(stage, pipeline, incarnation, mesh_address, timeout_s, rules)
@@ -103,7 +106,7 @@ class Client(ClientApi):
         self._futures: dict[int, Future[Any]] = {}  # of unresolved requests
         self._woken = False  # whether the thread has been woken to send
         self._closed = False
-        self._on_silent = on_silent
+        self._on_silent, self._progressed = on_silent, progressed
         self._number = 0  # of the coordinator that the thread is connected to
         self._newest = (0, address)  # number and address of the newest coordinator
         self._no_successor = ""  # why the coordinator is lost for good
@@ -173,7 +176,8 @@ class Client(ClientApi):
             self._wake_thread()
 
     def ask(self, request: Message) -> Future[Any]:
-        future: Future[Any] = DeadlineFuture(self._longest_s, f"the coordinator's reply ({name_of(type(request))})")
+        what, slice_s = f"the coordinator's reply ({name_of(type(request))})", self._session.hello.timeout_s / 4
+        future: Future[Any] = DeadlineFuture(self._longest_s, what, renewed=self._renew, slice_s=slice_s)
         with self._lock:
             self._futures[self._session.ask(request)] = future
             events = self._session.events()
@@ -182,6 +186,12 @@ class Client(ClientApi):
                 self._wake_thread()
         self._dispatch(events)
         return future
+
+    def _renew(self) -> bool:
+        """Extend the deadlines of this worker's requests if another has made progress; return whether one has."""
+        if progressed := self._progressed():
+            self.ask(ExtendDeadlines())
+        return progressed
 
     def _wake_thread(self) -> None:
         """Wake the client thread. The caller holds the lock."""

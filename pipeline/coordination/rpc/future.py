@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as NotYet
 from typing import TypeVar
@@ -14,11 +15,17 @@ T = TypeVar("T")
 
 
 class DeadlineFuture(Future[T]):
-    """A future whose waits end after `longest_s`; `what` names the awaited result in the error."""
+    """A future whose waits end after `longest_s`; `what` names the awaited result in the error.
 
-    def __init__(self, longest_s: float, what: str) -> None:
+    A wait calls `renewed` at least every `slice_s`, and starts again if that returns True.
+    """
+
+    def __init__(
+        self, longest_s: float, what: str, *, renewed: Callable[[], bool] = lambda: False, slice_s: float = SLICE_S
+    ) -> None:
         super().__init__()
         self._longest_s, self._what = longest_s, what
+        self._renewed, self._slice_s = renewed, min(slice_s, SLICE_S)
 
     def result(self, timeout: float | None = None) -> T:
         """Return the result, or raise the future's exception.
@@ -42,8 +49,8 @@ class DeadlineFuture(Future[T]):
         while not self.done():
             if left_s <= 0:
                 raise PeerTimeout(f"waited {self._longest_s:g} s for {self._what}")
-            slice_s = min(left_s, SLICE_S)
+            slice_s = min(left_s, self._slice_s)
             try:
                 super().exception(slice_s)
             except NotYet:
-                left_s -= slice_s
+                left_s = self._longest_s if self._renewed() else left_s - slice_s

@@ -269,6 +269,10 @@ class ServerFilled(NamedTuple):
     address: str
 
 
+class ExtendDeadlines(NamedTuple):
+    """Start the timeouts of this worker's waiting requests again, since another worker's start-up is progressing."""
+
+
 class Bye(NamedTuple):
     """Leave the job."""
 
@@ -318,6 +322,7 @@ REQUESTS: dict[str, RequestKind] = {
     "suspect": RequestKind(Suspect, Ack, waited_for=False),
     "suspect server": RequestKind(SuspectServer, Ack, waited_for=False),
     "server filled": RequestKind(ServerFilled, Ack, waited_for=False),
+    "extend": RequestKind(ExtendDeadlines, Ack, survives_fence=True, waited_for=False),
     "bye": RequestKind(Bye, Ack, survives_fence=True, survives_stop=True),
 }
 

@@ -16,6 +16,7 @@ from pipeline.coordination.rpc.messages import (
     Bye,
     ClockTime,
     CutSegment,
+    ExtendDeadlines,
     FindStateSource,
     ForwardedValue,
     GatherValue,
@@ -70,6 +71,13 @@ def server_filled(job: JobState, requester: Requester, request: ServerFilled, no
         raise Malformed(f"has filled server {request.server}")
     if job.is_live(requester.member):
         job.fill_server(request.server, request.address, requester.member.stage)
+    return Ack()
+
+
+def extend(job: JobState, requester: Requester, request: ExtendDeadlines, now: float) -> Message:
+    member = requester.member
+    for number, ask in member.waiting.items():
+        member.waiting[number] = ask._replace(deadline=now + member.timeout_s)
     return Ack()
 
 
@@ -235,6 +243,7 @@ HANDLERS: dict[type[Message], Handler] = {
     BeginSegment: begin,
     Bye: bye,
     CutSegment: cut,
+    ExtendDeadlines: extend,
     FindStateSource: state_source,
     GatherValue: gather,
     JoinFinal: final,
