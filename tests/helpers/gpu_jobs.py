@@ -78,7 +78,7 @@ class GpuJob:
         split = _PARTITIONS.get((self.script, int(self.shape.split("x")[0])))
         partition = ("--partition", split) if split and "--partition" not in flags else ()
         rate = ("--learning-rate", "0.003", "--warmup-steps", "0") if self.script == "bert" else ()
-        common = (*partition, *rate, "--lr-schedule", "constant")
+        common = () if self.script == "fit" else (*partition, *rate, "--lr-schedule", "constant")
         return train(folder, self.shape, *common, *flags.split(), *more, script=self.script, devices=devices)
 
 
@@ -133,8 +133,18 @@ def _schedules_and_precisions() -> list[GpuJob]:
         GpuJob("resnet", "2x2", devices="shared"),
         GpuJob("bert", "2x2", devices="mixed", quick=False),
         GpuJob("bert", "2x2", "--preduce --replica-transport nccl", repeatable=False, quick=False),
+        GpuJob("resnet", "1x2", "--preduce --overlap-sync", repeatable=False, quick=False),
         GpuJob("bert", "4x1", _STRAGGLER, reference="", quick=False),
         GpuJob("resnet", "2x1", "--channels-last --recompute --workers 1", reference="", quick=False),
+    ]
+
+
+def _users_scripts() -> list[GpuJob]:
+    return [
+        GpuJob("fit", "1x1", "--gradient-checkpointing", reference=""),
+        GpuJob("fit", "2x1", "--gradient-checkpointing", reference=""),
+        GpuJob("fit", "2x1", "--loss-on-device"),
+        GpuJob("fit", "2x1", "--loop", reference=""),
     ]
 
 
@@ -152,4 +162,4 @@ def _synchronisers_and_compressors() -> list[GpuJob]:
     return jobs
 
 
-JOBS = [*_readme_commands(), *_schedules_and_precisions(), *_synchronisers_and_compressors()]
+JOBS = [*_readme_commands(), *_users_scripts(), *_schedules_and_precisions(), *_synchronisers_and_compressors()]

@@ -1,4 +1,4 @@
-"""Running train_resnet.py and train_bert.py, unchanged and with a tiny model, on the simulated GPU."""
+"""Running train_resnet.py and train_bert.py, unchanged and with a tiny model, or gpu_fit.py on the simulated GPU."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ _BERT = {
 _SMALL = {
     "resnet": ("--dataset", f"{_DATA}:images", "--model", "resnet8", "--image-size", "8", "--learning-rate", "0.01"),
     "bert": ("--dataset", f"{_DATA}:tokens", "--bert-config", json.dumps(_BERT), "--sequence-length", "16"),
+    "fit": (),
 }
+_MODULES = {"resnet": "train_resnet", "bert": "train_bert", "fit": "tests.helpers.gpu_fit"}
 _DEVICES = {  # of even and of odd stages; a layout merges neighbouring stages on the same devices
     "gpu": ("gpu({rank})", "gpu({rank})"),
     "shared": ("gpu(0, shared=True)", "gpu(1, shared=True)"),
@@ -138,7 +140,7 @@ def train(
     """Train for one epoch of 64 samples in batches of 8, with forked ranks that meet as under torchrun.
 
     Args:
-        folder: for this job's files alone. shape: "2x3" is 2 stages x 3 pipelines. script: "resnet" or "bert".
+        folder: for this job's files alone. shape: "2x3" is 2 stages x 3 pipelines. script: "resnet", "bert" or "fit".
         devices: "gpu" (one each), "shared" (two GPUs for all), "mixed" (one GPU, and CPUs for odd stages), "cpu",
             or None to pass the shape as --placement.
         machine: None runs without the simulated GPU, as do devices="cpu".
@@ -152,7 +154,7 @@ def train(
         env=env,
         timeout_s=timeout_s,
         stop_on_failure=True,
-        preload=(f"train_{script}", *_PRELOAD, *(("pipeline.models.bert",) if script == "bert" else ())),
+        preload=(_MODULES[script], *_PRELOAD, *(("pipeline.models.bert",) if script == "bert" else ())),
     )
     statuses = [outcome.status for outcome in outcomes]
     status = next(filter(None, statuses), None if None in statuses else 0)
@@ -168,7 +170,7 @@ def _skip_reports() -> None:
 def _run_main(script: str, flags: list[str]) -> None:
     _skip_reports()
     sys.argv = [f"train_{script}.py", *flags]
-    importlib.import_module(f"train_{script}").main()
+    importlib.import_module(_MODULES[script]).main()
 
 
 def wrap_script(folder: Path, script: Path, machine: Machine | None = DEFAULT, timeout_s: float = 600.0) -> Path:
@@ -235,6 +237,8 @@ def train_with_heturun(
 ) -> JobResult:
     """Like `train`, but through heturun with the options `launcher`. Every process imports torch, so it is slow."""
     given = arguments(folder, script, shape, devices, flags)
-    wrapper = wrap_script(folder, ROOT / f"train_{script}.py", None if devices == "cpu" else machine, timeout_s)
+    wrapper = wrap_script(
+        folder, ROOT / f"{_MODULES[script].replace('.', '/')}.py", None if devices == "cpu" else machine, timeout_s
+    )
     command = [*HETURUN, "-w", str(workers(shape)), *launcher, sys.executable, str(wrapper), *given]
     return read_result(folder, *run_command(command, folder / "output.txt", env or {}, timeout_s + _DUMP_S))
