@@ -349,6 +349,7 @@ def common_environment(
     mirrored["PATH"] = path if own_bin in path.split(":") else f"{own_bin}:{path}"
     # torch warns of hosts without reverse DNS on every connection; its errors are still shown
     defaults = {"PYTHONUNBUFFERED": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
+    defaults["CUDA_DEVICE_ORDER"] = "PCI_BUS_ID"  # as nvidia-smi numbers GPUs; CUDA's default is fastest first
     timeout = {} if timeout_s is None else {"HETURUN_TIMEOUT": f"{timeout_s:g}"}
     return {**defaults, **here, **mirrored, **cluster.env, **given, **timeout}
 

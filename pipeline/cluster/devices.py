@@ -16,6 +16,7 @@ from __future__ import annotations
 import os
 import warnings
 from dataclasses import dataclass
+from typing import Any, cast
 
 import torch
 
@@ -189,7 +190,12 @@ def configure_cuda(*, tf32: str, cudnn_benchmark: str) -> None:
 
     A program that has asked torch for deterministic algorithms gets no benchmarking, whose choices vary between runs.
     """
-    torch.backends.cuda.matmul.allow_tf32 = tf32 == "on"
-    torch.backends.cudnn.allow_tf32 = tf32 != "off"
+    matmul, cudnn = torch.backends.cuda.matmul, cast(Any, torch.backends.cudnn)
+    if tf32 != "auto":
+        # torch has old and new switches, and raises where they disagree. The new ones inherit unless they are set.
+        matmul.allow_tf32, cudnn.allow_tf32 = tf32 == "on", tf32 != "off"
+        cudnn.conv.fp32_precision = cudnn.rnn.fp32_precision = "ieee" if tf32 == "off" else "tf32"
+    elif matmul.fp32_precision == "none":  # the script has not chosen; cuDNN's default is TF32
+        matmul.allow_tf32 = True
     deterministic = torch.backends.cudnn.deterministic or torch.are_deterministic_algorithms_enabled()
     torch.backends.cudnn.benchmark = cudnn_benchmark == "on" and not deterministic

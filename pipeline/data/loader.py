@@ -95,7 +95,7 @@ class MicrobatchFeed:
     tensors.
 
     If `device` is a GPU and the samples are `DeviceNormalisable`, they are moved there as uint8 and normalised there.
-    Otherwise the tensors are on the CPU.
+    Otherwise the tensors stay on the samples' device.
 
     Raises, while iterating:
         UserError: a sample cannot be read, or the workers sent nothing for `timeout_s` seconds (0: no limit). The
@@ -135,11 +135,11 @@ class MicrobatchFeed:
             yield microbatch, loaded if self._normalise is None or not loaded else (self._normalise(loaded[0]),)
 
     def _fetch(self) -> Iterator[Batch | _ReadError]:
-        if self._workers == 0 and not self._pin_memory:  # a DataLoader would do the same ten times more slowly
-            return map(self._samples.__getitems__, self._keys)
+        if self._workers == 0:  # a DataLoader would do the same ten times more slowly
+            batches = map(self._samples.__getitems__, self._keys)
+            return map(_pinned, batches) if self._pin_memory else batches
         loader = iter(self._data_loader())
-        if self._workers:
-            _avoid_dead_worker_lock(loader)
+        _avoid_dead_worker_lock(loader)
         return self._with_clear_errors(loader)
 
     def close(self) -> None:
@@ -149,7 +149,7 @@ class MicrobatchFeed:
     def _data_loader(self) -> DataLoader[Batch]:
         if self._loader is None:
             first = next(iter(self._keys), [])
-            by_pipe = self._workers > 0 and not can_use_shared_memory(
+            by_pipe = not can_use_shared_memory(
                 needed_bytes=self._samples.size_bytes(first) * IN_FLIGHT * self._workers,
                 free_bytes=_free_shared_memory(),
                 temporary=tempfile.gettempdir(),
@@ -162,10 +162,10 @@ class MicrobatchFeed:
                 collate_fn=_as_arrays if by_pipe else _unchanged,
                 num_workers=self._workers,
                 # Classes from a plugin file cannot be pickled for forkserver, the default from Python 3.14, or spawn.
-                multiprocessing_context="fork" if self._workers else None,
-                persistent_workers=self._workers > 0,
+                multiprocessing_context="fork",
+                persistent_workers=True,
                 pin_memory=self._pin_memory,
-                timeout=self._timeout_s if self._workers else 0.0,
+                timeout=self._timeout_s,
                 generator=torch.Generator().manual_seed(0),
             )
         return self._loader
@@ -260,10 +260,18 @@ class _BatchReader:
             self._publish_index(-1)
 
     def size_bytes(self, keys: list[tuple[int, int]]) -> int:
-        """Estimate a micro-batch's size from its first sample; 0 if that cannot be read."""
+        """Estimate a micro-batch's size from its first sample; 0 if that cannot be read.
+
+        Raises:
+            UserError: the sample is on a GPU.
+        """
         read = self.__getitems__(keys[:1]) if keys else ()
         if isinstance(read, _ReadError):
             return 0
+        if any(tensor.is_cuda for tensor in read):
+            raise UserError(
+                "the samples are on a GPU, which loader processes cannot use; give --workers 0, or keep them on the CPU"
+            )
         return sum(tensor.nbytes for tensor in read) * len(keys)
 
     def describe_reads(self) -> str:
@@ -337,6 +345,13 @@ def can_use_shared_memory(*, needed_bytes: int, free_bytes: int | None, temporar
 
 def _free_shared_memory() -> int | None:
     return shutil.disk_usage(SHARED_MEMORY).free if os.path.isdir(SHARED_MEMORY) else None
+
+
+def _pinned(batch: Batch | _ReadError) -> Batch | _ReadError:
+    """Pin the tensors that torch can pin: dense ones on the CPU."""
+    if isinstance(batch, _ReadError):
+        return batch
+    return tuple(each.pin_memory() if each.is_cpu and each.layout is torch.strided else each for each in batch)
 
 
 def _unchanged(batch: Any) -> Any:

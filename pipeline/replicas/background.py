@@ -6,13 +6,13 @@ thread                  work ─────────┘
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from queue import SimpleQueue
 from typing import Protocol
 
 from pipeline.coordination.rpc.future import DeadlineFuture
+from pipeline.core.device_thread import DeviceThread
 
 
 class BackgroundRunner(Protocol):
@@ -72,7 +72,7 @@ class ThreadRunner:
     def __init__(self, what: str, *, longest_s: float) -> None:
         self._what, self._longest_s = what, longest_s
         self._queue: SimpleQueue[tuple[Callable[[], None], Future[None]] | None] = SimpleQueue()
-        threading.Thread(target=self._run, daemon=True, name=what).start()
+        DeviceThread(target=self._run, name=what).start()
 
     def start(self, work: Callable[[], None]) -> Future[None]:
         done: Future[None] = DeadlineFuture(self._longest_s, f"{self._what} to end")

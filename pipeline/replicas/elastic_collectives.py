@@ -31,6 +31,7 @@ from pipeline.coordination.rpc.errors import Welcome
 from pipeline.coordination.rpc.failover import follow_successors, report_silence
 from pipeline.coordination.rpc.messages import FRAME_BYTES, JobRules
 from pipeline.coordination.state.gather import add_up
+from pipeline.core.device_thread import DeviceThread
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.core.peers import server
 from pipeline.core.server_ring import check_server_replicas
@@ -174,7 +175,7 @@ class ElasticCollectives:
         )
         if world.control is not None:
             following = (world.control.lookup, client)
-            threading.Thread(target=follow_successors, args=following, name="failover", daemon=True).start()
+            DeviceThread(target=follow_successors, args=following, name="failover").start()
         p2p.on_broken = client.suspect
         event_log.note("hello")
         self.welcome = client.hello()
@@ -232,7 +233,7 @@ class ElasticCollectives:
         for number in range(len(self.elastic_group.servers)):
             values = (self.elastic_group.p2p, recovery, number)
             more = {"limit_s": limit_s, "pause": self._closing.wait}
-            threading.Thread(target=watch, args=values, kwargs=more, name=f"watch-{number}", daemon=True).start()
+            DeviceThread(target=watch, args=values, kwargs=more, name=f"watch-{number}").start()
 
     def _find_coordinator(self) -> tuple[str, bytes]:
         """Return the coordinator's address and the job's key. The launcher starts the coordinator, or else rank 0 does.

@@ -25,6 +25,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from pipeline.core.device_thread import DeviceThread
 from pipeline.errors import PeerLost
 from pipeline.transport.buffer_pool import ReceiveSlot, SlotRing
 from pipeline.transport.protocol import (
@@ -120,7 +121,7 @@ class MpiTransport(BaseTransport):
         self._spin = partial(_yield_until, YIELD_S) if oversubscribed else partial(_spin_until, SPIN_S)
         self.bytes_sent = 0
         self._closed = threading.Event()
-        self._progress_thread = threading.Thread(target=self._drive_progress, daemon=True, name="mpi-progress")
+        self._progress_thread = DeviceThread(target=self._drive_progress, name="mpi-progress")
         if remote:
             self._progress_thread.start()
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from queue import SimpleQueue
+
+from pipeline.core.device_thread import DeviceThread
 
 
 class SenderThread:
@@ -16,7 +17,7 @@ class SenderThread:
 
     def __init__(self, name: str) -> None:
         self._queue: SimpleQueue[tuple[Callable[[], object], Future[None]] | None] = SimpleQueue()
-        threading.Thread(target=self._run, name=name, daemon=True).start()
+        DeviceThread(target=self._run, name=name).start()
 
     def submit(self, send: Callable[[], object]) -> Future[None]:
         """Queue `send`; the future holds its exception, if any. Must not be called after `close`."""

@@ -34,6 +34,8 @@ def build(name):
 def train_rank(name, own_loop, directory):
     os.chdir(directory)
     model, optimizer, rows = build(name)
+    if not own_loop:  # data that is on a GPU already
+        rows = [{key: value.to(f"cuda:{os.environ['RANK']}") for key, value in row.items()} for row in rows]
     options = {
         "placement": "2x1",
         "device": "cuda",

@@ -9,12 +9,15 @@ import torch
 from torch import nn
 
 from pipeline.core.actions import Action, Op
-from pipeline.errors import PeerOverdue
+from pipeline.data.loader import MicrobatchFeed
+from pipeline.errors import PeerOverdue, UserError
 from pipeline.hetero.parse import parse_profile
 from pipeline.hetero.straggler import make_straggler
 from pipeline.hetero.throttled_transport import throttled
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.placement import Place
+from pipeline.replicas.background import ThreadRunner
+from pipeline.replicas.p2p import host_copies
 from pipeline.replicas.p2p.host_copies import HostCopier
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.stage.cuda_timer import make_cuda_timer
@@ -86,8 +89,9 @@ def test_a_compressed_payload_crosses_pcie_once_however_many_parameters_it_has()
     assert found == {name: (tensors, 0, tensors) for name, (_, _, tensors) in found.items()}
 
 
-def _round_over_tcp(operation):
+def _round_over_tcp(operation, max_pinned_bytes=host_copies.MAX_PINNED_BYTES):
     """The PCIe bytes of a round of three replicas, of which the first is on the GPU, and its host waits."""
+    host_copies.MAX_PINNED_BYTES = max_pinned_bytes
     replicas = [TcpCommunicator(rank, b"0123456789abcdef", timeout_s=30, pin_memory=rank == 0) for rank in range(3)]
     for replica in replicas:
         replica.set_peers({each.pipeline: each.address for each in replicas}, {}, 0)
@@ -112,6 +116,38 @@ def _round_over_tcp(operation):
 def test_tcp_copies_a_tensor_once_with_pinned_memory_on_a_side_stream(operation, directions):
     pcie, waits = simulated_gpu.run(_round_over_tcp, operation)
     assert pcie == {f"{direction} pinned side": 200_000 for direction in directions} and waits == 1
+
+
+@pytest.mark.integration
+def test_large_vectors_do_not_lock_host_memory():
+    pcie, _ = simulated_gpu.run(_round_over_tcp, "average", 100_000)
+    assert pcie == {"D2H pageable side": 200_000, "H2D pageable side": 200_000}
+
+
+def _copy_in_the_background():
+    torch.cuda.set_device(1)
+    x, copier, copies = torch.ones(4, device="cuda"), HostCopier(DeviceWaiter("a stage", timeout_s=30)), []
+    ThreadRunner("mixing", longest_s=30).start(lambda: copies.extend(copier.to_host([x]))).result()
+    return copies[0].tolist()
+
+
+@pytest.mark.integration
+def test_a_background_round_creates_no_context_on_the_first_gpu():
+    assert simulated_gpu.run(_copy_in_the_background) == [1] * 4
+
+
+def _load_samples_from_the_gpu():
+    samples = {(0, index): (torch.full((2,), index, device=GPU), torch.tensor(index)) for index in range(2)}
+    sampler = SimpleNamespace(count=1, keys=lambda number: list(samples))
+    with pytest.raises(UserError, match="give --workers 0"):
+        list(MicrobatchFeed(samples, sampler, workers=1, pin_memory=True))
+    ((_, (inputs, labels)),) = MicrobatchFeed(samples, sampler, pin_memory=True)
+    return inputs.is_cuda, inputs.tolist(), labels.is_pinned()
+
+
+@pytest.mark.integration
+def test_the_loader_pins_only_what_is_on_the_cpu():
+    assert simulated_gpu.run(_load_samples_from_the_gpu) == (True, [[0, 0], [1, 1]], True)
 
 
 def _errors_behind_a_hanging_kernel():

@@ -3,6 +3,7 @@
 import copy
 import os
 import re
+import threading
 import time
 from dataclasses import replace
 from datetime import timedelta
@@ -53,6 +54,37 @@ def test_a_missing_stream_wait_and_a_missing_record_stream_are_found():
         run(use_on_side_stream, False, True)
     with pytest.raises(RankFailed, match=r"FREED .* no record_stream"):
         run(use_on_side_stream, True, False)
+
+
+def pin_device_tensors():
+    for pin in (torch.ones(2, device="cuda").pin_memory, lambda: torch.empty(2, device="cuda", pin_memory=True)):
+        with pytest.raises(Fault, match="only dense CPU tensors can be pinned"):
+            pin()
+
+
+@pytest.mark.integration
+def test_device_tensors_cannot_be_pinned():
+    run(pin_device_tensors)
+
+
+def enter_stream_in_thread(selects):
+    def work():
+        if selects:
+            torch.cuda.set_device(1)
+        with torch.cuda.stream(torch.cuda.Stream(1)):
+            pass
+
+    torch.cuda.set_device(1)
+    thread = threading.Thread(target=work)
+    thread.start()
+    thread.join()
+
+
+@pytest.mark.integration
+def test_a_thread_that_has_not_selected_its_device_is_found():
+    run(enter_stream_in_thread, True)
+    with pytest.raises(RankFailed, match="CONTEXT on cuda:0: leaving a stream"):
+        run(enter_stream_in_thread, False)
 
 
 def read_pinned():

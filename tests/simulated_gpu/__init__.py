@@ -22,9 +22,10 @@ A whole job with a tiny model (a few seconds; "2x3" is stages x pipelines)::
 
 All take `env=`, `timeout_s=` and `machine=Machine(gpus=, lazy_loading=, serial_nccl=, patience_s=)`.
 
-It raises `Fault` for tensors of two devices in one operation, CPU generators, a use on one stream or on the host of
-what another stream has not finished (RACE), and a wait for an NCCL operation that never completes (DEADLOCK). Memory
-that is freed without a needed `record_stream` goes to `counters.faults` (FREED), which fails `run` and `check`.
+It raises `Fault` for tensors of two devices in one operation, CPU generators, pinning a device tensor,
+a use on one stream or on the host of what another stream has not finished (RACE), and a wait for an NCCL operation that
+never completes (DEADLOCK). Memory that is freed without a needed `record_stream`, and a thread that falls back on a
+device that its process does not use, go to `counters.faults` (FREED, CONTEXT), which fails `run` and `check`.
 
 NCCL (see nccl.py for the rules): `new_group(backend="nccl")`, sends, receives, `batch_isend_irecv`, all-reduce,
 broadcast, all-gather, and `dist.ProcessGroupNCCL(store, rank, size, options)` with `abort` and the watchdog.

@@ -34,6 +34,13 @@ def _tensors(value) -> list[Tensor]:
     return [tensor for each in value for tensor in _tensors(each)] if isinstance(value, (list, tuple)) else []
 
 
+def _is_on_gpu(name: str, args, kwargs) -> bool:
+    """Whether the result of an operation that may pin it would be on a GPU."""
+    if name != "_pin_memory" and kwargs.get("device") is not None:
+        return kwargs["device"].type == "cuda"
+    return any(tensor.is_cuda for tensor in _tensors(args[:1]))
+
+
 class SimulatedCuda(TorchDispatchMode):
     """Intercepts every operation of a thread, including those that autograd runs for it."""
 
@@ -48,6 +55,8 @@ class SimulatedCuda(TorchDispatchMode):
         if name == "is_pinned":
             return args[0].is_cpu and memory_of(args[0]) is not None
         pinned = kwargs.pop("pin_memory", None)
+        if (pinned or name == "_pin_memory") and _is_on_gpu(name, args, kwargs):
+            raise Fault(f"only dense CPU tensors can be pinned ({name} at {where()})")
         if name == "_pin_memory":
             op, pinned, args = torch.ops.aten.clone.default, True, args[:1]
         call = Call(op, args, kwargs)

@@ -26,6 +26,7 @@ _tasks: list[Task] = []
 _streams: list[Stream] = []
 _default_streams: dict[int, Stream] = {}
 _thread = threading.local()
+_contexts: set[int] = set()  # the devices that this process has selected or computed on
 _ids = itertools.count()
 
 
@@ -108,6 +109,14 @@ def device_index(device=None) -> int:
 
 def set_device(device) -> None:
     _thread.device = device_index(device)
+    _contexts.add(_thread.device)
+
+
+def need_context(index: int, why: str) -> None:
+    """Report a call that would create a context on a device other than those that this process works on."""
+    if _contexts and index not in _contexts:
+        thread = threading.current_thread().name
+        counters.faults.append(f"CONTEXT on cuda:{index}: {why} at {where()}; thread {thread} has not set its device")
 
 
 @contextlib.contextmanager
@@ -117,7 +126,7 @@ def use_device(device) -> Iterator[None]:
     try:
         yield
     finally:
-        set_device(before)
+        _thread.device = before  # torch creates no context for this
 
 
 class Stream:
@@ -136,6 +145,7 @@ class Stream:
 
     def launch(self) -> None:
         """Count one more operation, which comes after everything that the host has waited for."""
+        _contexts.add(self.device.index)
         merge(self.clock, host_clock)
         self.clock[self.id] = self.clock.get(self.id, 0) + 1
 
@@ -177,6 +187,8 @@ class Event:
         self._time, self._polled = 0.0, False
 
     def record(self, stream: Stream | None = None) -> None:
+        if stream is None:
+            need_context(device_index(), "recording an event")
         with lock:
             self.clock = dict((stream or current_stream()).clock)
         self._time, self._polled = time.perf_counter(), False
@@ -220,6 +232,7 @@ def use_stream(stream: Stream | None) -> Iterator[None]:
             yield
     finally:
         _thread.streams = before
+        need_context(device_index(), "leaving a stream")  # torch sets the earlier stream, and with it its device
 
 
 def device_clock(device=None) -> Clock:
@@ -232,4 +245,6 @@ def device_clock(device=None) -> Clock:
 
 
 def synchronize(device=None) -> None:
+    if device is None:
+        need_context(device_index(), "synchronize")
     host_wait(device_clock(device), "torch.cuda.synchronize")

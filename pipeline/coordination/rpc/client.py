@@ -40,6 +40,7 @@ from pipeline.coordination.rpc.messages import (
     name_of,
 )
 from pipeline.coordination.rpc.session import Failure, MalformedMessage, Resolved, Session, SessionEvent
+from pipeline.core.device_thread import DeviceThread
 from pipeline.core.log import get_logger
 from pipeline.errors import CoordinatorLost
 
@@ -113,7 +114,7 @@ class Client(ClientApi):
         self._wake_end, self._wake = os.pipe()
         os.set_blocking(self._wake, False)
         self._context = zmq.Context()
-        self._thread = threading.Thread(target=self._run, name="coordination", daemon=True)
+        self._thread = DeviceThread(target=self._run, name="coordination")
 
     # --- requests
 

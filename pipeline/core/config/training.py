@@ -179,9 +179,10 @@ class ComputeConfig(Config):
 
     amp: str = flag("off", "automatic mixed precision", group="precision and kernels", choices=("off", "bf16", "fp16"))
     tf32: str = flag(
-        "on",
-        "TensorFloat-32 for float32 matrix products and convolutions on GPUs; cudnn: torch's default, in cuDNN only",
-        choices=("on", "cudnn", "off"),
+        "auto",
+        "TensorFloat-32 for float32 matrix products and convolutions on GPUs; auto: on, unless the script has set "
+        "torch's switches; cudnn: torch's default, in cuDNN only",
+        choices=("auto", "on", "cudnn", "off"),
     )
     cudnn_benchmark: str = flag(
         "on", "let cuDNN time its convolution algorithms; off: the same choice in every run", choices=("on", "off")

@@ -18,6 +18,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from pipeline.core.device_thread import DeviceThread
+
 POLL_S = 0.002
 # ProcessGroupNCCL reads these in its constructor. The carrier has its own deadlines and aborts, so torch's watchdog
 # must neither end the process, nor abort behind the carrier's back, nor pause for a dump after a peer's death.
@@ -75,8 +77,8 @@ class TorchPair:
         self._lock, self._aborted = threading.Lock(), threading.Event()
         self._connected = False
         self._error: Exception | None = None
-        self._aborting = threading.Thread(target=self._abort, name="nccl-abort", daemon=True)
-        threading.Thread(target=self._connect, args=(make_backend,), name="nccl-connect", daemon=True).start()
+        self._aborting = DeviceThread(target=self._abort, name="nccl-abort")
+        DeviceThread(target=self._connect, args=(make_backend,), name="nccl-connect").start()
 
     def _connect(self, make_backend: MakeBackend) -> None:
         """The first transfer creates the communicator and its connections, which blocks the thread that launches it."""

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from queue import Queue
 from typing import TYPE_CHECKING
 
+from pipeline.core.device_thread import DeviceThread
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.frames import Header, SentBytes
 
@@ -43,7 +44,7 @@ class ReplySender:
     def send_in_background(self, header: Header, payload: Pieces) -> None:
         """Queue a reply for the sender thread; blocks only while the queue is full."""
         if self._sender is None:
-            self._sender = threading.Thread(target=self._send_all, name="p2p-replies", daemon=True)
+            self._sender = DeviceThread(target=self._send_all, name="p2p-replies")
             self._sender.start()
         self._waiting.put((header, payload))
 

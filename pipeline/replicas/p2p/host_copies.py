@@ -16,6 +16,8 @@ from pipeline.transport.buffer_pool import BufferPool
 from pipeline.transport.device_wait import DeviceWaiter
 
 MIN_PINNED_BYTES = 4 << 10
+# torch rounds a pinned buffer up to a power of two and keeps it locked, so larger ones are pageable
+MAX_PINNED_BYTES = 128 << 20
 
 
 class PinnedPool(BufferPool):
@@ -28,6 +30,8 @@ class PinnedPool(BufferPool):
     def take(self, nbytes: int) -> Tensor:
         if nbytes < MIN_PINNED_BYTES:
             return torch.empty(nbytes, dtype=torch.uint8)
+        if nbytes > MAX_PINNED_BYTES:
+            return super().take(nbytes)
         return torch.empty(nbytes, dtype=torch.uint8, pin_memory=True)
 
 
@@ -52,8 +56,11 @@ class HostCopier:
             stream.wait_stream(torch.cuda.current_stream(device))
         copies = {}
         for key, tensor in on_gpu.items():
+            pins = tensor.nbytes <= MAX_PINNED_BYTES
+            if not pins:  # a copy to pageable memory blocks, without a deadline
+                self._waiter.wait_stream(streams[tensor.device], "computing what is sent to other replicas")
             with torch.cuda.stream(streams[tensor.device]):
-                host = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=True)
+                host = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=pins)
                 copies[key] = host.copy_(tensor.detach(), non_blocking=True)
         for stream in streams.values():
             self._waiter.wait_stream(stream, "computing and copying what is sent to other replicas")

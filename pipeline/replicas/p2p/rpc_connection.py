@@ -8,7 +8,6 @@ reader thread    reply 1, 2, 3, 4, 5        only while the caller reads from oth
 from __future__ import annotations
 
 import socket
-import threading
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from queue import SimpleQueue
@@ -16,6 +15,7 @@ from typing import Any
 
 from torch import Tensor
 
+from pipeline.core.device_thread import DeviceThread
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.communicator import Pieces
 from pipeline.replicas.p2p.flow_control import Credit
@@ -43,7 +43,7 @@ class SocketRpcConnection:
 
     def ask(self, header: Header, requests: Iterable[Pieces], *, in_background: bool) -> None:
         if in_background:
-            threading.Thread(target=self._send_in_background, args=(header, requests), daemon=True).start()
+            DeviceThread(target=self._send_in_background, args=(header, requests)).start()
         else:
             with self._blaming():
                 self._send(header, requests)
@@ -63,7 +63,7 @@ class SocketRpcConnection:
 
     def read_ahead(self, num_replies: int, take: Callable[[int], Any]) -> None:
         self._replies = SimpleQueue()
-        threading.Thread(target=self._read_in_background, args=(num_replies, take, self._replies), daemon=True).start()
+        DeviceThread(target=self._read_in_background, args=(num_replies, take, self._replies)).start()
 
     def _read_in_background(
         self, num_replies: int, take: Callable[[int], Any], replies: SimpleQueue[tuple[int, Any] | Exception]

@@ -16,6 +16,7 @@ from functools import partial
 
 from pipeline.cluster.channel import join_address
 from pipeline.cluster.pending_connections import PendingConnections
+from pipeline.core.device_thread import DeviceThread
 from pipeline.core.peers import Peer, peer_name
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
@@ -73,7 +74,7 @@ class TcpCommunicator(Communicator):
         listener = frames.listen(address)
         self.address = join_address(address, listener.getsockname()[1])
         self._pending = PendingConnections(listener)
-        self._threads = [threading.Thread(target=self._accept, name="p2p-listener", daemon=True)]
+        self._threads = [DeviceThread(target=self._accept, name="p2p-listener")]
         self._threads[0].start()
 
     # membership
@@ -236,7 +237,7 @@ class TcpCommunicator(Communicator):
 
     def _accept(self) -> None:
         for sock in self._pending.arrivals():
-            thread = threading.Thread(target=self._serve, args=(sock,), name="p2p-reader", daemon=True)
+            thread = DeviceThread(target=self._serve, args=(sock,), name="p2p-reader")
             try:
                 thread.start()
             except RuntimeError as error:  # the thread limit is reached

@@ -30,6 +30,7 @@ from torch import Tensor
 
 from pipeline.cluster.cpu_limits import host_memory
 from pipeline.core.cgroups import available_memory
+from pipeline.core.device_thread import DeviceThread
 from pipeline.core.io.atomic_write import describe_write_error, first_line
 from pipeline.errors import UserError
 from pipeline.train.checkpointing import dcp
@@ -150,7 +151,7 @@ class BackgroundWrite:
             return None
         write = cls(request, folder, timeout_s=timeout_s)
         arguments = (snapshot.take(request.tensors), deepcopy(request.values), after)
-        threading.Thread(target=write._run, args=arguments, name="checkpoint writer", daemon=True).start()
+        DeviceThread(target=write._run, args=arguments, name="checkpoint writer").start()
         return write
 
     def wait(self, timeout_s: float | None = None) -> bool:

@@ -168,6 +168,7 @@ def test_nvidia_smi_is_read_for_the_visible_gpus(tmp_path: Path, monkeypatch, kn
 )
 def test_the_precision_options_set_the_switches_of_torch(monkeypatch, tf32, benchmark, deterministic, expected):
     matmul, cudnn = SimpleNamespace(), SimpleNamespace()  # the real switches would outlast the test
+    cudnn.conv = cudnn.rnn = SimpleNamespace()
     cudnn.deterministic = deterministic
     monkeypatch.setattr(torch.backends.cuda, "matmul", matmul)
     monkeypatch.setattr(torch.backends, "cudnn", cudnn)

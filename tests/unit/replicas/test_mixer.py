@@ -208,6 +208,19 @@ class RecordingMomentum:
         self.ways[-1].append(self._weights.read())
 
 
+@pytest.mark.parametrize("sync", [PartialReduce(), LocalSgd(LocalSteps(local_steps=2))], ids=["preduce", "local_sgd"])
+def test_a_group_is_requested_only_when_the_pipelines_transfers_are_complete(sync: Synchroniser) -> None:
+    """A replica's NCCL round would queue behind a transfer that is still running, and stall the whole group."""
+    weights, context, launched, at_requests = Weights(torch.ones(4)), comm_context(Room(1), 0), [], []
+    ready = context.groups.ready
+    context.groups.ready = lambda *args: at_requests.append(len(launched)) or ready(*args)
+    mixer = Mixer(weights, sync, context, guard=nullcontext(), background=InlineRunner(), settle=launched.clear)
+    for _ in range(4):
+        launched.append("gradients for the previous stage")
+        step(mixer, weights)
+    assert len(at_requests) >= 2 and not any(at_requests)
+
+
 def test_momentum_policy_sees_overlapped_corrections() -> None:
     """Quasi-global momentum needs this to work with overlapped gossip such as CHOCO-SGD."""
     room, models = Room(2), replicas(2)
