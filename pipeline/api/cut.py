@@ -10,6 +10,7 @@ from typing import Any
 from torch import nn
 
 from pipeline.api.stored_weights import stored_weights
+from pipeline.cluster.exit_handler import control_channel
 from pipeline.cluster.rank_info import identify
 from pipeline.cluster.rendezvous import share_progress
 from pipeline.core.log import logging_rank
@@ -37,7 +38,7 @@ def cut(
     """
     me = identify(os.environ, hostname=socket.gethostname())
     rank = me.rank
-    share_progress(me)
+    share_progress(me, control_channel())
     check_is_cuttable(model)
     if loss is not None and (isinstance(loss, type) or not callable(loss)):
         raise UserError(f"loss is a {type(loss).__name__}; expected a function (model, batch) -> mean loss")

@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from pipeline.errors import PeerLost, UserError, shorten
 
@@ -28,6 +28,7 @@ _UNREACHABLE = (OSError, RuntimeError, UserError)
 _PROGRESS = "progress"
 
 
+@runtime_checkable
 class SharedValues(Protocol):
     """Strings that all ranks can write, and read without waiting for them; `LauncherClient` is one."""
 

@@ -26,8 +26,7 @@ from typing import Any, NamedTuple, Protocol
 from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
 
 from pipeline.cluster.authenticated_store import authenticated, job_key
-from pipeline.cluster.exit_handler import control_channel
-from pipeline.cluster.progress import BOARD, ProgressDeadline, StoreValues
+from pipeline.cluster.progress import BOARD, ProgressDeadline, SharedValues, StoreValues
 from pipeline.cluster.rank_info import RankInfo, import_mpi
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.io.safe_parse import parse_json
@@ -49,7 +48,6 @@ class LauncherConnection(Protocol):
 
     def publish(self, key: str, value: str) -> None: ...
     def lookup(self, key: str, *, timeout_s: float) -> str: ...
-    def peek(self, keys: Sequence[str]) -> list[str]: ...
     def progress(self, done: int, total: int, text: str) -> None: ...
     def failed(self, message: str, *, secondary: bool, status: int | None = None) -> None: ...
     def elastic(self, min_replicas: int) -> None: ...
@@ -240,12 +238,11 @@ def _open_store(
     return Rendezvous(authenticated(store, key), address, key)
 
 
-def share_progress(me: RankInfo) -> None:
+def share_progress(me: RankInfo, control: LauncherConnection | None) -> None:
     """Let the other ranks see this process's start-up phases from now on, also before the rendezvous."""
     BOARD.rank, BOARD.size, BOARD.reach = me.rank, me.size, partial(_open_early, me)
-    if me.launcher == "heturun":
-        with suppress(ConnectionError):
-            BOARD.values = control_channel()
+    if isinstance(control, SharedValues):
+        BOARD.values = control
     listen_to_progress(BOARD.post if me.size > 1 or me.threads else lambda phase: None)
 
 

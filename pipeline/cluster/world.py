@@ -177,7 +177,7 @@ class World:
         self._pipeline_group: Any = None
         self._communicator: Any = None
         self._visits: Counter[str] = Counter()
-        share_progress(me)
+        share_progress(me, control)
 
     def select_device(self, option: str | None, *, quiet: bool = False) -> None:
         """Choose this rank's device as `--device option` asks, and log the choice unless `quiet`.

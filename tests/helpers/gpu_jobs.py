@@ -141,10 +141,10 @@ def _schedules_and_precisions() -> list[GpuJob]:
 
 def _users_scripts() -> list[GpuJob]:
     return [
-        GpuJob("fit", "1x1", "--gradient-checkpointing", reference=""),
+        GpuJob("fit", "1x1", "--gradient-checkpointing", reference="", quick=False),
         GpuJob("fit", "2x1", "--gradient-checkpointing", reference=""),
         GpuJob("fit", "2x1", "--loss-on-device"),
-        GpuJob("fit", "2x1", "--loop", reference=""),
+        GpuJob("fit", "2x1", "--loop", quick=False),
     ]
 
 
