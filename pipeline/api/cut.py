@@ -1,4 +1,4 @@
-"""`heturun.cut`: cut an unchanged model, checking the result on one rank only."""
+"""Cut an unchanged model: `heturun.cut`, which makes a copy, and the cut that `fit` and `Pipeline` make in place."""
 
 from __future__ import annotations
 
@@ -7,29 +7,36 @@ import socket
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import nn
 
 from pipeline.api.stored_weights import stored_weights
 from pipeline.cluster.exit_handler import control_channel
 from pipeline.cluster.rank_info import identify
 from pipeline.cluster.rendezvous import share_progress
+from pipeline.cluster.world import World
 from pipeline.core.log import logging_rank
 from pipeline.errors import UserError
 from pipeline.models.replay import cut as replay
-from pipeline.models.replay.batch import Loss
-from pipeline.models.replay.units import check_is_cuttable
+from pipeline.models.replay.batch import BatchFormat, Loss
+from pipeline.models.replay.trial import CPU, Conditions
+from pipeline.models.replay.units import check_is_module, named_state
+from pipeline.settings import Settings
+from pipeline.train.plan import AMP, microbatch_size
 
 
 def cut(
     model: nn.Module, example: Any, *, loss: Loss | None = None, check: bool = True, init: str | Path | None = None
 ) -> replay.CutModel:
-    """Cut a model into blocks that a pipeline can train, without changing it. Parameters keep their names.
+    """Cut a copy of a model into blocks that a pipeline can train. Parameters keep their names.
+
+    The copy is traced on the current GPU if the script has used one, and otherwise on the CPU.
 
     Args:
         example: a small batch: a dict of tensors, (input, label), or whatever `loss` takes.
         loss: (model, batch) -> a scalar mean, or (that, {name: mean}). By default `model(**batch).loss` for a dict,
             and the cross-entropy for (input, label).
-        check: on rank 0, compare the loss and the gradients of the cut model with those of the whole one.
+        check: on rank 0, compare the cut model with the whole one.
         init: initial weights, as a hub name, a directory or a file. The model may then be on the meta device: each rank
             reads only the parameters of its own stage, and the check runs on random stand-ins for them.
 
@@ -37,12 +44,54 @@ def cut(
         UserError: the model cannot be cut.
     """
     me = identify(os.environ, hostname=socket.gethostname())
-    rank = me.rank
     share_progress(me, control_channel())
-    check_is_cuttable(model)
-    if loss is not None and (isinstance(loss, type) or not callable(loss)):
-        raise UserError(f"loss is a {type(loss).__name__}; expected a function (model, batch) -> mean loss")
-    with logging_rank(rank):
+    check_is_module(model)
+    device = torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_initialized() else CPU  # type: ignore[no-untyped-call]
+    options = replay.CutOptions(check=check, checks_now=me.rank == 0, threads=me.threads, conditions=Conditions(device))
+    with logging_rank(me.rank):
         stored = None if init is None else stored_weights(model, init)
-    checks_here = check and rank == 0
-    return replay.cut(model, example, loss=loss, check=checks_here, stored=stored)
+        return replay.cut(model, example, loss=loss, stored=stored, options=options)
+
+
+def cut_for_run(
+    model: nn.Module,
+    batches: BatchFormat,
+    settings: Settings,
+    world: World,
+    *,
+    loss: Loss | None,
+    evaluates: bool,
+    check: bool,
+) -> replay.CutModel:
+    """Return the model as the blocks of this run: one, unless it has several stages or measures them.
+
+    The blocks of a model on the meta device read `settings.init` themselves; the trainer must not load it again.
+
+    Raises:
+        UserError: the model cannot be cut.
+    """
+    if not isinstance(check, bool):
+        raise UserError(f"check={check!r:.60}: expected True or False")
+    stages, threads = world.num_stages * settings.num_stages_per_worker, world.identity.threads
+    options = replay.CutOptions(
+        in_place=not threads,
+        split=stages > 1 or bool(settings.measure or (settings.dry_run and settings.profile)),
+        evaluates=evaluates,
+        check=check,
+        partition_unknown=False,
+        threads=threads,
+        conditions=trial_conditions(settings, world),
+        microbatch_size=microbatch_size(settings),
+    )
+    stored = stored_weights(model, settings.init) if settings.init is not None and is_on_meta(model) else None
+    return replay.cut(model, batches, loss=loss, stored=stored, options=options)
+
+
+def trial_conditions(settings: Settings, world: World) -> Conditions:
+    """Return the conditions of this rank's trial forwards, which are those of its training."""
+    return Conditions(world.device, AMP[settings.amp])
+
+
+def is_on_meta(model: object) -> bool:
+    """Return whether any of a module's weights are on the meta device."""
+    return isinstance(model, nn.Module) and any(tensor.is_meta for _, tensor in named_state(model))

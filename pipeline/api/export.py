@@ -19,15 +19,16 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from pipeline.api.export_configs import configs_of, one_line, tolerate_bad_configs
+from pipeline.api.export_configs import one_line, tolerate_bad_configs
 from pipeline.api.export_files import is_exported_file, replace_export
 from pipeline.api.final_weights import IS_NONE, like, put_missing_state, values_by_id
 from pipeline.core.io.atomic_write import atomic_replace, describe_write_error, fsync_directory
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel, owner_of
+from pipeline.models.module_copies import with_tensors
 from pipeline.models.replay.cut import CutModel
-from pipeline.models.replay.units import copy_modules
+from pipeline.models.replay.units import named_state
 from pipeline.stage.state_dict import EXTRA_STATE, packed
 from pipeline.train.checkpointing.export_metadata import METADATA, transformers_config, write_config
 
@@ -63,9 +64,8 @@ def export_model(
         write_config(transformers_config(source), written)
         return written
     values = values_by_id(source, weights)
-    trained = copy_modules(
-        source, lambda tensor: like(tensor, values[id(tensor)]) if id(tensor) in values else tensor, configs_of(source)
-    )
+    twins = {id(each): like(each, values[id(each)]) for _, each in named_state(source) if id(each) in values}
+    trained = with_tensors(source, lambda tensor: twins.get(id(tensor), tensor))
     put_missing_state(trained, weights)
     trained.register_state_dict_post_hook(_pack_extra_state)  # type: ignore[no-untyped-call]
     _finite(dict(trained.named_parameters()))

@@ -19,11 +19,6 @@ logger = get_logger(__name__)
 _FILES = {"config": "config.json", "generation_config": "generation_config.json"}  # by the model's attribute
 
 
-def configs_of(model: nn.Module) -> dict[int, Any]:
-    """Return the configs of all modules by `id`: as the memo of a deep copy, it leaves them uncopied."""
-    return {id(vars(part)[name]): vars(part)[name] for part in model.modules() for name in _FILES if name in vars(part)}
-
-
 def tolerate_bad_configs(model: nn.Module) -> None:
     """Give the model copies of its configs, since saving changes them, whose `save_pretrained` only warns."""
     for name in _FILES:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import tempfile
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 
 import torch
@@ -16,7 +16,7 @@ from pipeline.api.initial_weights import as_bytes
 from pipeline.api.job import chief_host
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.world import World
-from pipeline.models.replay.cut import CutModel
+from pipeline.models.replay.released import give_value
 from pipeline.models.replay.units import named_state
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import find_homes
@@ -98,14 +98,11 @@ def values_by_id(model: nn.Module, weights: Mapping[str, Tensor]) -> dict[int, T
 
 
 def put_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
-    """Make these values the model's, without copying them. Parameter objects stay, unless they were on meta."""
-    values, replacements = values_by_id(model, weights), {}
-    for _, tensor in list(named_state(model)):
-        if id(tensor) in values and tensor.is_meta:
-            replacements[id(tensor)] = like(tensor, values[id(tensor)])
-        elif id(tensor) in values:
-            tensor.data = values[id(tensor)].to(tensor.device)
-    _replace(model, replacements)
+    """Make these values the model's. Parameters share their memory; buffers, which a forward may change, do not."""
+    values = values_by_id(model, weights)
+    for _, tensor in named_state(model):
+        if (value := values.pop(id(tensor), None)) is not None:
+            give_value(tensor, value if isinstance(tensor, nn.Parameter) else value.clone())
     put_missing_state(model, weights)
 
 
@@ -117,35 +114,6 @@ def put_missing_state(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
             home.write(weights.get(name), device)
 
 
-def release_weights(model: nn.Module, cut: CutModel) -> None:
-    """Free the whole model's parameters once the stage has its own; those of `model` move to the meta device."""
-    names = _names_in_blocks(cut)
-    held = {id(each): each for name, each in model.named_parameters(remove_duplicate=False) if name in names}
-    aliases = [each for name, each in cut.recipe.template.named_parameters() if name in names]
-    aliases += [each for block in cut.blocks for each in block.build().parameters()]  # the ones kept for inspection
-    _replace(model, {key: like(each, torch.empty_like(each, device="meta")) for key, each in held.items()})
-    for each in (*held.values(), *aliases):  # an optimiser may still refer to them
-        if not each.is_meta:
-            each.data = each.new_full((), math.nan if each.is_floating_point() else 0).expand(each.shape)
-    buffers = [each for name, each in model.named_buffers() if name in names]
-    _replace(model, {id(each): torch.empty_like(each, device="meta") for each in buffers})
-
-
 def like(tensor: Tensor, value: Tensor) -> Tensor:
     """Return `value` as a parameter if `tensor` is one."""
     return nn.Parameter(value, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else value
-
-
-def _names_in_blocks(cut: CutModel) -> Collection[str]:
-    return {name for skeleton in cut.skeletons for name, _ in named_state(skeleton)}
-
-
-def _replace(model: nn.Module, replacements: Mapping[int, Tensor]) -> None:
-    for table, name in list(_homes(model)):
-        table[name] = replacements.get(id(table[name]), table[name])
-
-
-def _homes(model: nn.Module) -> Iterator[tuple[dict[str, Tensor], str]]:
-    for module in model.modules():
-        for table in (vars(module)["_parameters"], vars(module)["_buffers"]):
-            yield from ((table, name) for name in table)

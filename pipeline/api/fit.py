@@ -4,33 +4,40 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
-from weakref import WeakSet
 
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from pipeline.api.final_weights import Weights, collect_weights, put_weights, release_weights, stage_weights
+from pipeline.api.cut import is_on_meta
+from pipeline.api.final_weights import Weights, collect_weights, put_weights, stage_weights
 from pipeline.api.initial_weights import share_initial_weights
 from pipeline.api.job import join_job, report_uncaught_errors
 from pipeline.api.options import Options, resolve_options
+from pipeline.api.own_module import lent
 from pipeline.api.result import Result
-from pipeline.api.task import is_on_meta, make_task
+from pipeline.api.task import make_task
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.datasets.collate import Collate
 from pipeline.datasets.counting import Count
 from pipeline.errors import UserError
+from pipeline.models.global_rng import kept_generators
 from pipeline.models.layered import LayeredModel
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.cut import CutModel
+from pipeline.models.replay.released import Released
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
+from pipeline.stage.stage import Stage
+from pipeline.train.device_setup import set_up_device
 from pipeline.train.output_paths import Output, check_outputs_writable
 from pipeline.train.plan import Task
 from pipeline.train.run import train
@@ -38,8 +45,6 @@ from pipeline.train.run_hooks import RunHooks
 from pipeline.train.trainer import Trainer
 
 logger = get_logger(__name__, rank_zero_only=True)
-
-_PARTIAL: WeakSet[nn.Module] = WeakSet()  # models of which this rank holds only its stage
 
 
 def fit(
@@ -53,6 +58,8 @@ def fit(
     optimizer: Optimizer | str | None = None,
     scheduler: LRScheduler | None = None,
     init: str | os.PathLike[str] | None = None,
+    example: Any = None,
+    check: bool = True,
     argv: Sequence[str] | None = None,
     **options: Any,
 ) -> Result:
@@ -70,6 +77,8 @@ def fit(
         optimizer: a torch optimiser on the model's parameters, or a value of --optimizer; by default AdamW.
         scheduler: a torch scheduler of that optimiser.
         init: the weights to start from: safetensors, a `save_pretrained` directory or a name on the Hugging Face Hub.
+        example: a small batch to trace the model on, in place of the first two samples.
+        check: compare the stages with the whole model before they train.
         argv: flags, which override `options`; by default the script's arguments, but none in a notebook or in pytest.
         options: any flag by its name, such as `epochs=3` or `pipeline="gpipe"`.
 
@@ -85,13 +94,38 @@ def fit(
     with logging_rank(world.rank):
         check_start(model, settings, world)
         logger.info(describe_batch(model, settings, world))
-        task = make_task(model, data, settings, val=val, loss=loss, count=count, collate=collate)
-    result = _run(model, replace(task, optimizer=own_optimizer), settings, world)
+        arguments = {"val": val, "loss": loss, "count": count, "collate": collate, "example": example, "check": check}
+        result = _fit(
+            model, partial(make_task, model, data, settings, world, **arguments), own_optimizer, settings, world
+        )
     if resolved.flags.keys() & {"dry_run", "measure"}:
         raise SystemExit(0)
     if settings.export is not None:
         result.export(settings.export)
     return result
+
+
+def _fit(
+    model: nn.Module | LayeredModel,
+    task_of: Callable[[], Task],
+    optimizer: UserOptimizer | None,
+    settings: Settings,
+    world: World,
+) -> Result:
+    """Make the task and train it, and leave the module and the random generators in order however that ends."""
+    set_up_device(settings, world)
+    module, on_meta = _module_of(model), is_on_meta(model)
+    with kept_generators(world.device), ExitStack() if module is None else lent(module, world.device) as cleanup:
+        task = replace(task_of(), optimizer=optimizer)
+        if isinstance(task.model, CutModel):
+            cleanup.enter_context(task.model.recipe.cleanup)
+        return _run(model, task, settings, world, reads_init=on_meta)
+
+
+def _module_of(model: nn.Module | LayeredModel) -> nn.Module | None:
+    """Return the module that is to hold the trained weights; hand-written blocks have none."""
+    module = model.recipe.template if isinstance(model, CutModel) else model
+    return module if isinstance(module, nn.Module) else None
 
 
 def describe_batch(model: nn.Module | LayeredModel, settings: Settings, world: World) -> str:
@@ -118,8 +152,9 @@ def _user_optimizer(
 
 def check_start(model: nn.Module | LayeredModel, settings: Settings, world: World) -> None:
     """Raise `UserError` if the model lacks weights that the options do not provide, or --export cannot be written."""
-    module = model.recipe.template if isinstance(model, CutModel) else model
-    if isinstance(module, nn.Module) and module in _PARTIAL and settings.init is None:
+    module = _module_of(model)
+    is_partial = module is not None and any(isinstance(each, Released) for each in module.parameters())
+    if is_partial and (settings.init is None or module is not model):
         raise UserError(
             "after fit on several ranks, each holds only its stage of this model; export the result, and build the "
             "model again from that, or give it as init="
@@ -132,17 +167,21 @@ def check_start(model: nn.Module | LayeredModel, settings: Settings, world: Worl
         check_outputs_writable([Output("export", Path(settings.export).absolute().parent, "folder")])
 
 
-def _run(model: nn.Module | LayeredModel, task: Task, settings: Settings, world: World) -> Result:
+def _run(model: nn.Module | LayeredModel, task: Task, settings: Settings, world: World, *, reads_init: bool) -> Result:
     hooks, was_frozen = _FitHooks(model, task, world), gc.get_freeze_count() > 0
     # `Result.export` needs no shared file system, unlike the trainer's export.
-    of_trainer = replace(settings, export=None, init=None if is_on_meta(model) else settings.init)
+    of_trainer = replace(settings, export=None, init=None if reads_init else settings.init)
     try:
         train(of_trainer, task, world, hooks=hooks)
+    except BaseException:
+        hooks.keep_progress()
+        raise
     finally:
         if not was_frozen:
             gc.unfreeze()  # the trainer froze all objects, its own among them
     if hooks.module is not None:
-        put_weights(hooks.module, hooks.own)
+        names = dict(hooks.module.named_parameters(remove_duplicate=False))  # it has the rest, if it was trained itself
+        put_weights(hooks.module, {k: v for k, v in hooks.own.items() if k in names or world.identity.threads})
     return Result(steps=hooks.steps, val_losses=hooks.val_losses, settings=settings, weights=hooks.all, _model=model)
 
 
@@ -158,9 +197,9 @@ class _FitHooks(RunHooks):
     def __init__(self, model: nn.Module | LayeredModel, task: Task, world: World) -> None:
         self._blocks = task.model
         self._one_process = world.size == 1 or world.identity.threads
-        source = model.recipe.template if isinstance(model, CutModel) else model
-        self.module = source if isinstance(source, nn.Module) else None
-        self._on_meta = is_on_meta(source)
+        self.module = _module_of(model)
+        self._on_meta = is_on_meta(self.module)
+        self._copies: list[Stage] = []  # the first pipeline's stages, if they train copies of the module
         self.own: Weights = {}
         self.all: Weights | None = None
         self.steps, self.val_losses = 0, tuple[float, ...]()
@@ -169,13 +208,16 @@ class _FitHooks(RunHooks):
         share_initial_weights(self._blocks, collectives)
 
     def after_load(self, trainer: Trainer) -> None:
-        holds_all = self._one_process or trainer.world.num_stages == 1
-        if holds_all or self.module is None or not isinstance(self._blocks, CutModel):
-            return
-        if not self._on_meta:
-            release_weights(self.module, self._blocks)
-        _PARTIAL.add(self.module)
-        logger.info("each rank keeps only its stage of the model; result.export() writes all weights")
+        if trainer.world.identity.threads and trainer.world.pipeline == 0:
+            self._copies.append(trainer.stage)
+        if not self._one_process and trainer.world.num_stages > 1 and self.module is not None:
+            logger.info("each rank keeps only its stage of the model; result.export() writes all weights")
+
+    def keep_progress(self) -> None:
+        """After an interruption, give the module what workers that are threads have trained so far."""
+        if self.module is not None:
+            for stage in self._copies:
+                put_weights(self.module, stage_weights(stage))
 
     def finish(self, trainer: Trainer) -> None:
         self.steps = trainer.step_schedule.updates_after(trainer.batches)

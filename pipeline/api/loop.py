@@ -16,6 +16,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from pipeline.api.cut import trial_conditions
 from pipeline.api.fit import check_start, describe_batch
 from pipeline.api.job import chief_host, join_job, report_uncaught_errors
 from pipeline.api.loop_checkpoints import LoopCheckpoints, kept_group_options
@@ -31,11 +32,15 @@ from pipeline.datasets.counting import Count
 from pipeline.datasets.seeding import TRAIN, VALIDATION
 from pipeline.datasets.user_batches import BatchSource, UserData, prepare_data, prepare_own_batches
 from pipeline.errors import UserError
+from pipeline.models.global_rng import kept_torch_generators
+from pipeline.models.modes import training_mode
 from pipeline.models.replay.batch import Loss
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.train.checkpointing.resume import ResumeState
 from pipeline.train.data_check import check_same_data
+from pipeline.train.device_setup import set_up_device
 from pipeline.train.plan import check_stream
+from pipeline.train.stage_check import check_evaluates
 from pipeline.train.stepped import PassPlan
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -88,13 +93,13 @@ class Pipeline:
             scheduler.step()
         pipe.export("tuned")
 
-    The model is cut when the first data arrive. With one stage it then follows every update. With several it holds
-    the weights of the rank's own stage, and the others are on the meta device.
+    The steps run `model` itself, so whatever the loop does to it takes effect. With several stages it is cut when the
+    first data arrive. It then holds the weights of the rank's own stage, and the others are on the meta device.
 
     Args:
         optimizer: a torch optimiser on the model's parameters; `step` steps it.
-        loss, count, collate, init, argv, options: as for `fit`. `clip_grad_norm=` clips the gradients; `epochs=` and
-            `max_steps=` give the length of the run, for `progress`.
+        loss, count, collate, init, example, check, argv, options: as for `fit`. `clip_grad_norm=` clips the gradients;
+            `epochs=` and `max_steps=` give the length of the run, for `progress`.
 
     Attributes:
         settings: all options.
@@ -114,6 +119,8 @@ class Pipeline:
         count: Count | None = None,
         collate: Collate | None = None,
         init: str | os.PathLike[str] | None = None,
+        example: Any = None,
+        check: bool = True,
         argv: Sequence[str] | None = None,
         **options: Any,
     ) -> None:
@@ -123,6 +130,7 @@ class Pipeline:
         check_loop_options(resolved)
         self._model, self._optimizer = model, UserOptimizer(model, optimizer)
         self._loss, self._count, self._collate = loss, count, collate
+        self._example, self._check = example, check
         self.settings, self._has_epochs = resolved.settings, "epochs" in resolved.given
         world = self._world = join_job(resolved)
         check_loop_launcher(world)
@@ -135,10 +143,11 @@ class Pipeline:
         self._resume: ResumeState | None = None  # loaded before the start
         self._data: dict[int, LoopData] = {}  # the latest for training and for validation
         self._pass: _Pass | None = None
-        self._trainable: list[tuple[str, nn.Parameter, bool]] = []
         self._has_own_batches = self._is_closed = self._has_failed = self._has_warned_unsplit = False
         with logging_rank(world.rank):
             logger.info(describe_batch(model, self.settings, world))
+            set_up_device(self.settings, world)
+        self._conditions = trial_conditions(self.settings, world)
 
     # --- training
 
@@ -187,7 +196,6 @@ class Pipeline:
         ended, self._pass = self._pass, None
         if ended is not None:
             self._rank.trainer.end_pass(ended.plan, finished=finished)
-            self._rank.show_weights()
 
     def step(self, batch: Any) -> float:
         """Run the forward and the backward of a batch in micro-batches, and step the optimiser.
@@ -202,12 +210,20 @@ class Pipeline:
         with self._call():
             if self._started is None:
                 first = [part for part, _ in split_batch(batch, self.settings.num_microbatches, least=2)]
-                self._start(prepare_own_batches(self._model, first, loss=self._loss, count=self._count))
+                self._start(
+                    prepare_own_batches(
+                        self._model,
+                        first,
+                        loss=self._loss,
+                        count=self._count,
+                        example=self._example,
+                        conditions=self._conditions,
+                    )
+                )
             rank = self._rank
             self._check_step()
             inputs, weights = zip(*rank.data.weigh(self._split(batch)), strict=True)
-            if not rank.trainer.collectives.is_elastic:
-                rank.agree("step")
+            rank.before_step()
             self.metrics = rank.trainer.step(inputs, weights)
             if self._pass is not None:
                 self._pass.done = max(self._pass.done, self._pass.after_step)
@@ -234,12 +250,6 @@ class Pipeline:
                 )
             self._end_pass(finished=False)
         self._has_own_batches = self._pass is None
-        for name, parameter, was_trainable in self._trainable:
-            if parameter.requires_grad != was_trainable:
-                raise UserError(
-                    f"requires_grad of {name} has changed since the model was cut; set it before the first data, and "
-                    "give the parameter a group whose learning rate is 0 while it is to stay as it is"
-                )
 
     @property
     def steps(self) -> int:
@@ -296,6 +306,7 @@ class Pipeline:
             self._check_between_passes("evaluate")
             found = self._open(data, collate, VALIDATION)
             self._between_passes("evaluate").agree("evaluate")
+            check_evaluates(self._rank.cut, stages=len(self._rank.trainer.plan.counts))
             self.metrics = self._rank.trainer.validate(found.split)
             return self.metrics["loss"]
 
@@ -386,22 +397,22 @@ class Pipeline:
             collate=collate,
             seed=self.settings.seed,
             microbatch_size=self.settings.batch_size,
+            example=self._example,
+            conditions=self._conditions,
         )
 
     def _start(self, prepared: UserData) -> None:
         settings, model = self.settings, self._model
         self._started = LoopRank(
-            model, self._optimizer, prepared, loss=self._loss, settings=settings, world=self._world
+            model, self._optimizer, prepared, loss=self._loss, check=self._check, settings=settings, world=self._world
         )
         self._load_state()
-        self._trainable = [(name, each, each.requires_grad) for name, each in model.named_parameters()]
         if self._world.size > 1 or settings.trace:
             atexit.register(self._close_at_exit)
 
     def _load_state(self) -> None:
         with kept_group_options(self._optimizer.optimizer):  # `load` has set them, and the user may have since
             self._rank.trainer.load(self._resume)
-        self._rank.show_weights()
 
     @contextmanager
     def _call(self) -> Iterator[None]:
@@ -409,8 +420,12 @@ class Pipeline:
         if self._is_closed:
             raise UserError("this Pipeline is closed; call its methods before close(), or inside its `with` block")
         try:
-            with logging_rank(self.rank):
+            with logging_rank(self.rank), kept_torch_generators(self._world.device), training_mode(self._model):
+                if self._started is not None:
+                    self._started.trainer.stage.weights.accept_changes()
                 yield
+                if self._started is not None:
+                    self._started.hide_borrowed_weights()
         except UserError:
             raise
         except BaseException:

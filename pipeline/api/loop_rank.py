@@ -8,22 +8,23 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 from dataclasses import replace
-from itertools import chain
+from functools import partial
 from pathlib import Path
 
-from torch import Tensor, nn
+from torch import nn
 
-from pipeline.api.cut import cut
-from pipeline.api.final_weights import collect_weights, put_weights, release_weights, stage_weights, values_by_id
+from pipeline.api.cut import cut_for_run, is_on_meta
+from pipeline.api.final_weights import collect_weights, stage_weights
 from pipeline.api.initial_weights import share_initial_weights
 from pipeline.api.loop_data import placeholder_split
+from pipeline.api.own_module import redirect_dispatch_hooks
 from pipeline.api.result import Result
-from pipeline.api.task import is_on_meta
 from pipeline.cluster.world import World
 from pipeline.datasets.user_batches import UserData
 from pipeline.errors import PeerLost, UserError, attempt
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.criterion import WeightedMean
+from pipeline.models.replay.released import release
 from pipeline.models.shared import with_all_ties
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
@@ -37,6 +38,7 @@ from pipeline.train.stepped import SteppedTrainer
 from pipeline.train.user_optimizer import check_synchroniser
 
 EXPORT = "export "  # the start of the action that also names the path
+REBUILD = "rebuild"  # beside an action: the model has other trained parameters than the stage
 
 
 class _ShareWeights(RunHooks):
@@ -64,11 +66,17 @@ class LoopRank:
         data: UserData,
         *,
         loss: Loss | None,
+        check: bool,
         settings: Settings,
         world: World,
     ) -> None:
         self.data, self._model, self._world, self._on_meta = data, model, world, is_on_meta(model)
-        self.cut = cut(model, data.batches, loss=loss, init=settings.init if self._on_meta else None)
+        self._cleanup = ExitStack()
+        redirect_dispatch_hooks(model, world.device, self._cleanup)
+        self._optimizer = optimizer
+        self._cut = partial(cut_for_run, model, data.batches, settings, world, loss=loss, evaluates=True, check=check)
+        self.cut = self._cut()
+        self._cleanup.enter_context(self.cut.recipe.cleanup)
         settings = replace(drop_ignored_options(settings), init=None if self._on_meta else settings.init)
         criterion = WeightedMean(self.cut.recipe.plan.metrics)
         task = Task(model=self.cut, criterion=criterion, train=placeholder_split(), val=None, optimizer=optimizer)
@@ -84,33 +92,72 @@ class LoopRank:
         collectives = ElasticCollectives(world, settings) if elastic else StaticCollectives(world)
         rank = prepare_rank(settings, task, collectives, hooks=_ShareWeights(task))
         self.trainer = SteppedTrainer(rank.plan, rank.task, collectives, rank.transport, rank.slowdowns)
-        if world.num_stages > 1 and not self._on_meta:
-            release_weights(model, self.cut)
-        self._cleanup = ExitStack()
         self._cleanup.enter_context(rank.machine.until_preempted())
+        self._note_parameters()
 
-    def show_weights(self) -> None:
-        """Make the stage's live weights those of the user's model, which then follows every update."""
-        state = self.trainer.stage.model_state().items()
-        live = {name.removeprefix("model."): each.detach() for name, each in state if isinstance(each, Tensor)}
-        values = values_by_id(self._model, live)
-        for tensor in chain(self._model.parameters(), self._model.buffers()):
-            if id(tensor) in values and not tensor.is_meta:
-                tensor.data = values[id(tensor)]  # on the stage's device
-        put_weights(self._model, live)
-        if self._world.num_stages == 1 and not is_on_meta(self._model):
-            self._model.to(self._world.device)
+    def _note_parameters(self) -> None:
+        self._parameters = {each: each.requires_grad for each in self._model.parameters()}  # whether each is trained
+        self._optimised = sum(len(group["params"]) for group in self._optimizer.optimizer.param_groups)
 
-    def agree(self, action: str) -> None:
+    def before_step(self) -> None:
+        """Agree on a step, and follow the loop if it has unfrozen, added or replaced parameters since the last one.
+
+        Raises:
+            UserError: it has done so where the stages cannot be built again.
+        """
+        if self._optimised != sum(len(group["params"]) for group in self._optimizer.optimizer.param_groups):
+            self._optimizer.find_parameters()
+        known = self._parameters
+        changed = [
+            (name, each not in known)
+            for name, each in self._model.named_parameters()
+            if each not in known or (each.requires_grad and not known[each])
+        ]
+        for name, is_new in changed:
+            self._check_may_change(name, is_new)
+        if not self.trainer.collectives.is_elastic and self.agree("step", rebuild=bool(changed)):
+            self.trainer.rebuild(self._new_task)
+            self._note_parameters()
+
+    def _check_may_change(self, name: str, is_new: bool) -> None:
+        what = f"{name} was {'added or replaced' if is_new else 'unfrozen'} after the first data"
+        remedy = "do that before, and give the parameter a group whose learning rate is 0 while it is to stay as it is"
+        ties = self.trainer.plan.ties
+        if self.trainer.collectives.is_elastic:
+            raise UserError(f"{what}, which --sync {self.trainer.settings.synchroniser} cannot follow; {remedy}")
+        if is_new and self.cut.recipe.plan.is_traced:
+            raise UserError(f"{what}, when the model was cut into stages; {remedy}")
+        if any(self._model.get_parameter(name) is self._model.get_parameter(tie.owner_name) for tie in ties):
+            raise UserError(f"{what}, and several stages use it; {remedy}")
+
+    def _new_task(self) -> Task:
+        self._optimizer.find_parameters()
+        if self.cut.recipe.plan.is_traced:
+            return self.trainer.task
+        self.cut = self._cut()
+        self._cleanup.enter_context(self.cut.recipe.cleanup)
+        share_initial_weights(self.cut, self.trainer.collectives)
+        return replace(self.trainer.task, model=with_all_ties(self.cut))
+
+    def hide_borrowed_weights(self) -> None:
+        """Release the tied weights that another stage trains: their owner sends them again before they are used."""
+        stage = self.trainer.stage
+        owners = {tie.owner_name: tie.owner for tie in stage.ties if not tie.frozen}
+        for loan in (loan for loan in stage.borrowed if loan.owner_name in owners):
+            release(loan.leaf, f"{loan.owner_name} is on stage {owners[loan.owner_name]}")
+
+    def agree(self, action: str, *, rebuild: bool = False) -> bool:
         """Wait until all live ranks are about to take this action, such as "save", or have exported.
 
-        Ranks that do not call `export` take part in another rank's here, at their next call.
+        Ranks that do not call `export` take part in another rank's here, at their next call. Return whether any
+        rank has asked to `rebuild` the stages.
 
         Raises:
             UserError: on all ranks, if they differ otherwise, or the export fails.
         """
         while True:
-            actions = self.trainer.collectives.sum_over_all({action: 1.0})
+            actions = self.trainer.collectives.sum_over_all({action: 1.0, REBUILD: float(rebuild)})
+            is_asked = bool(actions.pop(REBUILD, 0.0))
             exports = sorted(each for each in actions if each.startswith(EXPORT))
             if len(exports) > 1 or (len(actions) > 1 and not exports):
                 calls = " while ".join(f"{ranks:g} call pipe.{each}" for each, ranks in sorted(actions.items()))
@@ -123,7 +170,7 @@ class LoopRank:
             if exports:
                 self._export(Path(exports[0].removeprefix(EXPORT)))
             if not exports or action in exports:
-                return
+                return is_asked
 
     def _export(self, path: Path) -> None:
         trainer = self.trainer

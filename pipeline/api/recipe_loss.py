@@ -21,7 +21,7 @@ from pipeline.datasets.base import Split, Splits
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs
 from pipeline.models.criterion import BertPretraining, Criterion, TensorSums
-from pipeline.models.layered import Tensors, as_tuple, scratch_blocks
+from pipeline.models.layered import Tensors, as_tuple
 from pipeline.models.replay.batch import Loss, loss_and_metrics
 from pipeline.models.replay.criterion import WeightedMean
 from pipeline.train import plan
@@ -53,7 +53,7 @@ def task_with_loss(task: Task, given: str) -> Task:
     """Replace the criterion of a model of blocks by --loss, a mean over samples, which is given the inputs too."""
     loss, train = _load_loss(given), task.train
     inputs, targets = _stacked(train.inputs, train.size), _stacked(train.targets, train.size)
-    with torch.no_grad(), torch.random.fork_rng(devices=()), scratch_blocks(task.model, torch.device("cpu")) as blocks:
+    with torch.no_grad(), torch.random.fork_rng(devices=()), task.model.scratch(torch.device("cpu")) as blocks:
         value = from_inputs(inputs)
         for block, module in zip(task.model.blocks, blocks, strict=True):
             value = caller(module.eval(), sequential=block.sequential)(value)

@@ -7,7 +7,8 @@ from typing import Any
 
 from torch import nn
 
-from pipeline.api.cut import cut
+from pipeline.api.cut import cut_for_run, trial_conditions
+from pipeline.cluster.world import World
 from pipeline.datasets.base import Split
 from pipeline.datasets.collate import Collate
 from pipeline.datasets.counting import Count
@@ -21,7 +22,6 @@ from pipeline.models.layered import LayeredModel
 from pipeline.models.replay.batch import default_loss
 from pipeline.models.replay.criterion import WeightedMean
 from pipeline.models.replay.cut import CutModel
-from pipeline.models.replay.units import named_state
 from pipeline.settings import Settings
 from pipeline.train.plan import Task
 
@@ -30,15 +30,16 @@ def make_task(
     model: nn.Module | LayeredModel,
     data: Any,
     settings: Settings,
+    world: World,
     *,
     val: Any = None,
     loss: Any = None,
     count: Count | None = None,
     collate: Collate | None = None,
+    example: Any = None,
+    check: bool = True,
 ) -> Task:
     """Cut the model unless it has blocks already, and pair it with its data. The arguments are those of `fit`.
-
-    The blocks of a model on the meta device read `settings.init` themselves; the trainer must not load it again.
 
     Raises:
         UserError: the model cannot be cut, or does not fit the data.
@@ -46,12 +47,15 @@ def make_task(
     if not isinstance(model, nn.Module | LayeredModel):
         raise UserError(f"the model is a {type(model).__name__}; expected a torch.nn.Module or a LayeredModel")
     if isinstance(model, LayeredModel) and not isinstance(model, CutModel):
-        if count is not None or collate is not None:
-            raise UserError("count= and collate= need an nn.Module; hand-written blocks take (input, label) samples")
+        if count is not None or collate is not None or example is not None:
+            raise UserError(
+                "count=, collate= and example= need an nn.Module; hand-written blocks take (input, label) samples"
+            )
         return _task_of_blocks(model, data, val, loss, settings.seed)
     if isinstance(model, CutModel):
-        if loss is not None and loss is not model.recipe.loss:
-            raise UserError("loss= was given with a model that is cut already; give it to heturun.cut")
+        if example is not None or (loss is not None and loss is not model.recipe.loss):
+            given = "loss=" if example is None else "example="
+            raise UserError(f"{given} was given with a model that is cut already; give it to heturun.cut")
         loss = None if model.recipe.loss is default_loss else model.recipe.loss
     module = model.recipe.template if isinstance(model, CutModel) else model
     parts = settings.num_microbatches if val is None else 1  # validation does not split its batches
@@ -64,19 +68,18 @@ def make_task(
         collate=collate,
         seed=settings.seed,
         microbatch_size=-(-settings.batch_size // parts),
-        example=model.recipe.batches if isinstance(model, CutModel) else None,
+        example=model.recipe.batches if isinstance(model, CutModel) else example,
+        conditions=trial_conditions(settings, world),
     )
     if isinstance(model, CutModel):
-        model = replace(model, sample=prepared.batches.sample)
-    init = settings.init if is_on_meta(model) else None
-    blocks = model if isinstance(model, CutModel) else cut(model, prepared.batches, loss=loss, init=init)
+        recipe, blocks = model.recipe, replace(model, sample=prepared.batches.sample)
+        recipe.in_place, recipe.checks = not world.identity.threads, recipe.checks and check
+        recipe.conditions = replace(trial_conditions(settings, world), keeps=recipe.conditions.keeps)
+    else:
+        evaluates = val is not None and (settings.validate_every > 0 or settings.evaluate)
+        blocks = cut_for_run(model, prepared.batches, settings, world, loss=loss, evaluates=evaluates, check=check)
     splits, criterion = prepared.splits(), WeightedMean(blocks.recipe.plan.metrics, uneven=prepared.uneven)
     return Task(model=blocks, criterion=criterion, train=splits.train, val=splits.val)
-
-
-def is_on_meta(model: nn.Module | LayeredModel) -> bool:
-    """Return whether any of a module's weights are on the meta device."""
-    return isinstance(model, nn.Module) and any(tensor.is_meta for _, tensor in named_state(model))
 
 
 def _task_of_blocks(model: LayeredModel, data: Any, val: Any, loss: Any, seed: int) -> Task:

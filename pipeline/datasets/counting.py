@@ -16,6 +16,7 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map_only
 
@@ -24,7 +25,8 @@ from pipeline.datasets.seeding import seeded_for_loading
 from pipeline.errors import UserError
 from pipeline.models.labels import IGNORE_INDEX
 from pipeline.models.replay.batch import Loss, input_and_label
-from pipeline.models.replay.units import alias, copy_modules
+from pipeline.models.replay.run import run_trial
+from pipeline.models.replay.trial import ON_CPU, Conditions, trial_of
 
 logger = get_logger(__name__)
 
@@ -44,7 +46,9 @@ class LabelCount:
         return int((labels.long() != self.ignored).sum())
 
 
-def choose_count(model: nn.Module, example: Any, *, loss: Loss | None, count: Count | None) -> Count | None:
+def choose_count(
+    model: nn.Module, example: Any, *, loss: Loss | None, count: Count | None, conditions: Conditions = ON_CPU
+) -> Count | None:
     """Return `count`, else the function that suits the default loss; None if the loss is a mean over samples."""
     if count is not None and not callable(count):
         raise UserError(f"count is {count!r:.60}; give a function from a batch to what its loss is a mean of")
@@ -60,7 +64,7 @@ def choose_count(model: nn.Module, example: Any, *, loss: Loss | None, count: Co
         return None
     if key == "shift_labels" or example[key].dim() < 2:
         return LabelCount(key)
-    return _observed_count(model, example, key)
+    return _observed_count(model, example, key, conditions)
 
 
 def checked_count(count: Count, batch: Any) -> float:
@@ -97,18 +101,21 @@ class _LossCalls(TorchFunctionMode):
         return func(*args, **kwargs)
 
 
-def _observed_count(model: nn.Module, example: Mapping[str, Any], key: str) -> Count | None:
+def _observed_count(model: nn.Module, example: Mapping[str, Any], key: str, conditions: Conditions) -> Count | None:
     """Run the model on labels that are 1 in the first position only, and see whether a 1 reaches the loss."""
     marked = torch.zeros_like(example[key])
     marked[..., 0] = 1
-    device = next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
     calls = _LossCalls()
-    if not any(parameter.is_meta for parameter in model.parameters()):
-        batch = tree_map_only(Tensor, lambda tensor: tensor.to(device, copy=True), {**example, key: marked})
-        twin = copy_modules(model, alias).eval()
+
+    def forward(model: nn.Module, batch: Any) -> None:
+        with torch.no_grad(), calls:
+            model(**batch)
+
+    if not any(parameter.is_meta or is_lazy(parameter) for parameter in model.parameters()):
+        batch = tree_map_only(Tensor, lambda tensor: tensor.to(conditions.device, copy=True), {**example, key: marked})
         try:
-            with seeded_for_loading(0), torch.no_grad(), calls:
-                twin(**batch)
+            with seeded_for_loading(0), trial_of(model, None, conditions) as trial:
+                run_trial(trial, forward, batch)
         except Exception as error:  # `cut` reports a model that fails on the real labels, too
             logger.debug("the model fails on marked labels, so its class decides whether they are shifted: %r", error)
     if calls.ctc:

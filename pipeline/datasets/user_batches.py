@@ -31,6 +31,7 @@ from pipeline.datasets.streams import StreamReader, is_stream, validation_sample
 from pipeline.datasets.user_dataset import REPEATED_SAMPLES, KeptHalves, same_values
 from pipeline.errors import UserError
 from pipeline.models.replay.batch import BatchFormat, Loss
+from pipeline.models.replay.trial import ON_CPU, Conditions
 
 logger = get_logger(__name__)
 
@@ -196,12 +197,14 @@ def prepare_data(
     seed: int = 0,
     microbatch_size: int = EXAMPLE_SAMPLES,
     example: Any = None,
+    conditions: Conditions = ON_CPU,
 ) -> UserData:
     """Return the example batch and the readers of a user's data; the arguments are those of `heturun.fit`.
 
     Args:
         microbatch_size: the most samples in a micro-batch. Single samples need not have one shape.
         example: a batch in place of that of the first samples, or the `BatchFormat` of a model that is cut already.
+        conditions: of the trial forward that shows which labels the model counts.
 
     Raises:
         UserError: the data are empty, cannot be collated, or have nothing to count.
@@ -223,7 +226,13 @@ def prepare_data(
             samples = 1
     is_batch = example is not None and not isinstance(example, BatchFormat)
     example = collator.finish(example) if is_batch else example
-    count = choose_count(model, example if is_batch else _first_batch(train, samples, None)[0], loss=loss, count=count)
+    count = choose_count(
+        model,
+        example if is_batch else _first_batch(train, samples, None)[0],
+        loss=loss,
+        count=count,
+        conditions=conditions,
+    )
     first, keys = _first_batch(train, samples, count)
     batches = example if isinstance(example, BatchFormat) else BatchFormat(example if is_batch else first)
     kept = [(key, train.sample(key)) for key in keys] if train.stream else []
@@ -233,12 +242,18 @@ def prepare_data(
 
 
 def prepare_own_batches(
-    model: nn.Module, parts: Sequence[Any], *, loss: Loss | None = None, count: Count | None = None, example: Any = None
+    model: nn.Module,
+    parts: Sequence[Any],
+    *,
+    loss: Loss | None = None,
+    count: Count | None = None,
+    example: Any = None,
+    conditions: Conditions = ON_CPU,
 ) -> UserData:
     """Like `prepare_data`, where only the first micro-batches are known; they need have nothing to count."""
     collator = Collator(lambda batches: batches[0], model if loss is None else None)
     candidates = parts if example is None else [collator.finish(example)]
-    count = choose_count(model, candidates[0], loss=loss, count=count)
+    count = choose_count(model, candidates[0], loss=loss, count=count, conditions=conditions)
     countable = next((each for each in candidates if count is not None and checked_count(count, each)), None)
     batches = BatchFormat(candidates[0] if countable is None else countable)
     kept = None if countable is None else tuple(map(torch.clone, batches.example))

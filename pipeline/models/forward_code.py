@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dis
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from types import CodeType
 from typing import Any
@@ -16,11 +16,24 @@ from torch import nn
 
 # Their forwards neither unfreeze parameters nor recompute without an attribute that says so.
 LIBRARIES = frozenset({"torch", "transformers", "peft", "timm", "pipeline"})
+_UNFREEZING = frozenset({"requires_grad=", "requires_grad_"})
 
 
 def may_unfreeze(block: nn.Module) -> bool:
     """Whether the block's own code may set `requires_grad` while it trains."""
-    return not _names(block).isdisjoint({"requires_grad=", "requires_grad_"})
+    return not _names(block).isdisjoint(_UNFREEZING)
+
+
+def sets_requires_grad(function: Callable[..., Any]) -> bool:
+    """Whether a function's own code may set `requires_grad`."""
+    return not _UNFREEZING.isdisjoint(_names_of_function(function))
+
+
+def may_unfreeze_others(containers: Iterable[nn.Module]) -> bool:
+    """Whether the own code of these modules may set `requires_grad` of the parameters below them."""
+    kinds: set[type] = {type(module) for module in containers}
+    names = {name for kind in kinds for name in _names_of_class(kind)}
+    return bool(names & _UNFREEZING and names & {"parameters", "named_parameters"})
 
 
 def may_recompute(block: nn.Module) -> bool:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -21,6 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs
 from pipeline.models.module_copies import private_copy, tensors_of, without_data
@@ -99,6 +100,21 @@ class LayeredModel:
         """Whether `build` may return modules that exist already, rather than initialise new ones from the seed."""
         return self._outline.prebuilt
 
+    def scratch(self, device: torch.device) -> AbstractContextManager[Iterator[nn.Module]]:
+        """Lend out the blocks one by one on `device`, for measurements that must not affect training.
+
+        A block may be used until the next one is taken.
+        """
+        return closing(_scratch_blocks(self, device, prebuilt=self.is_prebuilt))
+
+    def repeated_block(self, index: int) -> int | None:
+        """Return an earlier block that is known to cost the same as this one, if there is one."""
+        return None
+
+    def why_not_more_blocks(self) -> str:
+        """Return a remark in brackets on layers that cannot be separated, or ""."""
+        return ""
+
     @cached_property
     def _outline(self) -> _Outline:
         twins: Any = WeakIdKeyDictionary()
@@ -176,27 +192,17 @@ def _build_seeded(model: LayeredModel, index: int, seed: int) -> nn.Module:
         torch.set_rng_state(before)
 
 
-@contextmanager
-def scratch_blocks(model: LayeredModel, device: torch.device) -> Iterator[Iterator[nn.Module]]:
-    """Lend out the blocks one by one on `device`, for measurements that must not affect training.
-
-    A block may be used until the next one is taken.
-    """
-    prebuilt = model.is_prebuilt
-
-    def blocks() -> Generator[nn.Module, None, None]:
-        for index in range(len(model.blocks)):
-            module = _build_seeded(model, index, 0)
-            if prebuilt:  # a copy if possible, since other threads may use the block; its code may reach the original
-                with scratch(next(each for each in (private_copy(module), module) if each is not None), device) as lent:
-                    yield lent
-                del lent
-            else:
-                yield module if device.type == "cpu" else module.to(device)
-            del module  # before the next one is built
-
-    with closing(blocks()) as found:
-        yield found
+def _scratch_blocks(model: LayeredModel, device: torch.device, *, prebuilt: bool) -> Generator[nn.Module, None, None]:
+    for index in range(len(model.blocks)):
+        module = _build_seeded(model, index, 0)
+        if prebuilt:  # a copy if possible, since other threads may use the block; its code may reach the original
+            module = next(each for each in (private_copy(module), module) if each is not None)
+            with scratch(module, device):
+                yield module
+        else:
+            yield module if device.type == "cpu" else module.to(device)
+        del module  # before the next one is built
+        report_progress()
 
 
 def build_whole(model: LayeredModel, seed: int) -> Chain:

@@ -33,6 +33,8 @@ class LiveBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
         most: the peak of `now`.
     """
 
+    supports_higher_order_operators = True  # such as flex_attention
+
     def __init__(self, *before: Tensor) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.now = self.most = 0

@@ -11,13 +11,16 @@ from torch import nn
 from pipeline.models.boundary import caller, from_inputs
 from pipeline.models.layered import LayeredModel
 from pipeline.models.module_copies import private_copy
+from pipeline.models.replay.cut import CutModel
 
 
 def least_samples(model: LayeredModel) -> int:
-    """Try a forward of one sample on the meta device; return 2 if the model has a BatchNorm and that fails, else 1."""
+    """Try a forward of one sample; return 2 if the model has a BatchNorm and that fails, else 1."""
     parts = (part for module in model.skeletons for part in module.modules())
     if not any(isinstance(part, nn.modules.batchnorm._BatchNorm) for part in parts):
         return 1
+    if isinstance(model, CutModel):
+        return model.recipe.least_samples
     value = from_inputs(tuple(tensor.to("meta") for tensor in model.sample(1)))
     try:
         with torch.no_grad(), torch.random.fork_rng(devices=()):

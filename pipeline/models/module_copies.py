@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, MutableMapping
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, MutableMapping
 from functools import partial
 from types import FunctionType, MethodType
 from typing import Any
@@ -11,6 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch._subclasses.fake_tensor import FakeTensor, unset_fake_temporarily
+
+_CONTAINERS = (OrderedDict, dict, list, set)
 
 
 def tensors_of(module: nn.Module) -> Iterator[Tensor]:
@@ -21,31 +24,40 @@ def tensors_of(module: nn.Module) -> Iterator[Tensor]:
         yield from (value for value in vars(part).values() if isinstance(value, Tensor))
 
 
-def without_data(module: nn.Module, twins: MutableMapping[Tensor, Tensor]) -> nn.Module:
-    """Return a copy of the module tree with meta tensors; other attributes are shared with the original.
-
-    Args:
-        twins: tensor -> its meta tensor. Copies made with the same mapping share what their originals share.
-    """
+def with_tensors(module: nn.Module, replace: Callable[[Tensor], Tensor]) -> nn.Module:
+    """Return a copy of the module tree with `replace(tensor)` for each tensor; what attributes hold is shared."""
     if isinstance(module, torch.jit.ScriptModule):  # its tensors live in C++
         return module
 
     def twin(value: Any) -> Any:
-        if not isinstance(value, Tensor):
-            return value
+        return replace(value) if isinstance(value, Tensor) else value
+
+    result = object.__new__(type(module))
+    vars(result).update(
+        {name: value.copy() if type(value) in _CONTAINERS else twin(value) for name, value in vars(module).items()},
+        _parameters={name: twin(value) for name, value in module._parameters.items()},
+        _buffers={name: twin(value) for name, value in module._buffers.items()},
+        _modules={
+            name: None if part is None else with_tensors(part, replace) for name, part in module._modules.items()
+        },
+    )
+    return result
+
+
+def without_data(module: nn.Module, twins: MutableMapping[Tensor, Tensor]) -> nn.Module:
+    """Return a copy of the module tree with meta tensors.
+
+    Args:
+        twins: tensor -> its meta tensor. Copies made with the same mapping share what their originals share.
+    """
+
+    def twin(value: Tensor) -> Tensor:
         if value not in twins:
             empty = torch.empty(value.shape, dtype=value.dtype, device="meta")
             twins[value] = nn.Parameter(empty, value.requires_grad) if isinstance(value, nn.Parameter) else empty
         return twins[value]
 
-    result = object.__new__(type(module))
-    vars(result).update(
-        {name: twin(value) for name, value in vars(module).items()},
-        _parameters={name: twin(value) for name, value in module._parameters.items()},
-        _buffers={name: twin(value) for name, value in module._buffers.items()},
-        _modules={name: None if part is None else without_data(part, twins) for name, part in module._modules.items()},
-    )
-    return result
+    return with_tensors(module, twin)
 
 
 def private_copy(module: nn.Module) -> nn.Module | None:

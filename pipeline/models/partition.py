@@ -13,15 +13,19 @@ from pipeline.models.profile_file import BlockCost
 BALANCED, REFERENCE = "balanced", "reference"
 
 
-def check_enough_blocks(num_blocks: int, num_stages: int, *, stages_per_worker: int = 1) -> None:
-    """Raise `UserError` unless every stage can have a block."""
+def check_enough_blocks(num_blocks: int, num_stages: int, *, stages_per_worker: int = 1, why: str = "") -> None:
+    """Raise `UserError` unless every stage can have a block; `why` is `LayeredModel.why_not_more_blocks`."""
     if num_stages < 1:
         raise UserError(f"a pipeline has at least one stage; got {num_stages}")
     if num_blocks < num_stages:
         remedy = f"a layout of at most {num_blocks} stages"
         if stages_per_worker > 1:
             remedy = f"fewer than {stages_per_worker} --stages-per-worker, a layout of fewer rows"
-        raise UserError(f"{num_blocks} blocks cannot fill {num_stages} stages; use {remedy} or a deeper model")
+        if num_blocks == 1:
+            raise UserError(
+                f"the model is one block, which cannot fill {num_stages} stages{why}; train it on one stage"
+            )
+        raise UserError(f"{num_blocks} blocks cannot fill {num_stages} stages{why}; use {remedy} or a deeper model")
 
 
 def needs_profile(
@@ -33,7 +37,9 @@ def needs_profile(
         UserError: there are more stages than blocks.
     """
     rows_per_stage = _rows(rows_per_stage, stages_per_worker)
-    check_enough_blocks(len(model.blocks), len(rows_per_stage), stages_per_worker=stages_per_worker)
+    check_enough_blocks(
+        len(model.blocks), len(rows_per_stage), stages_per_worker=stages_per_worker, why=model.why_not_more_blocks()
+    )
     if len(rows_per_stage) == 1:
         return False
     return spec == BALANCED or (spec is None and _reference(model, rows_per_stage) is None)
@@ -56,7 +62,9 @@ def choose_partition(
         stages_per_worker: virtual stages per stage of the layout; each needs a count of its own.
     """
     rows_per_stage = _rows(rows_per_stage, stages_per_worker)
-    check_enough_blocks(len(model.blocks), len(rows_per_stage), stages_per_worker=stages_per_worker)
+    check_enough_blocks(
+        len(model.blocks), len(rows_per_stage), stages_per_worker=stages_per_worker, why=model.why_not_more_blocks()
+    )
     reference = _reference(model, rows_per_stage)
     if spec == REFERENCE and reference is None:
         raise UserError(
@@ -70,6 +78,11 @@ def choose_partition(
     if spec == BALANCED or reference is None:
         raise ValueError(f"{model.name} has {len(model.blocks)} blocks; a balanced partition needs the cost of each")
     return _with_stem_and_head(model, _merged(reference, rows_per_stage))
+
+
+def given_blocks(spec: str | None) -> int | None:
+    """Return the sum of the counts in --partition, or None if it has none."""
+    return None if spec in (None, REFERENCE, BALANCED) else sum(_parse(spec))
 
 
 def stage_ranges(counts: Sequence[int]) -> tuple[tuple[int, int], ...]:
@@ -105,6 +118,7 @@ def _explicit(model: LayeredModel, spec: str, rows_per_stage: Sequence[int], *, 
         raise UserError(f"{given} has {len(counts)} counts; this layout needs {wanted}")
     if sum(counts) not in (body, blocks):
         extra = f", or {blocks} with its stem and head" if blocks != body else ""
+        extra += model.why_not_more_blocks()
         raise UserError(f"{given} adds up to {sum(counts)}; {model.name} has {body} blocks to divide{extra}")
     merged = counts if len(counts) == stages else _merged(counts, rows_per_stage)
     result = merged if sum(counts) == blocks else _with_stem_and_head(model, merged)

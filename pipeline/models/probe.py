@@ -23,7 +23,15 @@ from torch.overrides import TorchFunctionMode
 from pipeline.errors import UserError
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.snapshot import Reachable, Snapshot
-from pipeline.models.tensor_access import METADATA, function_name, placeholder, set_value, tensors_in
+from pipeline.models.tensor_access import (
+    FIRST_ARGUMENT_ONLY,
+    GRAD_FLAGS,
+    METADATA,
+    function_name,
+    placeholder,
+    set_value,
+    tensors_in,
+)
 
 LARGE_BUFFER = 1 << 20  # bytes from which a buffer is treated as a weight
 COPY_BUDGET = 1 << 30  # bytes of copies of tensors outside the model, such as a teacher's; the smallest are copied
@@ -159,9 +167,10 @@ class Probe(TorchFunctionMode):
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs, name = kwargs or {}, function_name(function)
-        if name in METADATA:
+        if name in METADATA or name in GRAD_FLAGS:
             return function(*args, **kwargs)
-        needed = [each for each in tensors_in((args, kwargs)) if id(each) in self._originals]
+        read = args[:1] if name in FIRST_ARGUMENT_ONLY else (args, kwargs)
+        needed = [each for each in tensors_in(read) if id(each) in self._originals]
         if needed:
             self.load(needed)
         result = function(*args, **kwargs)

@@ -28,7 +28,7 @@ from pipeline.core.host_data import is_host_data
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs, pack, to_outputs, unpack, writable
 from pipeline.models.global_rng import kept_generators
-from pipeline.models.layered import LayeredModel, Tensors, scratch_blocks
+from pipeline.models.layered import LayeredModel, Tensors
 from pipeline.models.memory_tracker import LiveBytes, peak_allocated_bytes
 from pipeline.models.profile_file import BlockCost, Conditions, Profile, TiedSize, profile_of, read_profile_file
 from pipeline.models.shared import shared_parameters
@@ -86,7 +86,8 @@ def profile_blocks(
 ) -> list[BlockCost]:
     """Measure the median forward and backward time, and the memory, of each block in training mode.
 
-    Blocks are built, measured and freed one at a time. The state of the random generators is preserved.
+    Blocks are built, measured and freed one at a time; a repeated one only computes its outputs.
+    The state of the random generators is preserved.
 
     Args:
         clock: returns seconds, such as time.perf_counter; the device is synchronised before it is read.
@@ -96,12 +97,16 @@ def profile_blocks(
     """
     if batch < 1 or repeats < 1:
         raise ValueError(f"a profile needs a batch and repeats of at least 1; got {batch} and {repeats}")
-    device, costs = torch.device(device), []
+    device, costs = torch.device(device), list[BlockCost]()
     clock = _synchronised_clock(clock, device)
-    with kept_generators(device), scratch_blocks(model, device) as blocks:
-        tensors = tuple(tensor if is_host_data(tensor) else tensor.to(device) for tensor in model.sample(batch))
+    with kept_generators(device), model.scratch(device) as blocks:
+        tensors = _sample(model, batch, device)
         for index, built in enumerate(blocks):
             block, module = model.blocks[index], _AsAStage(model, index, built).train()
+            if (earlier := model.repeated_block(index)) is not None:
+                tensors, cost = _repeat(costs[earlier], block.name, module, tensors, autocast)
+                costs.append(cost)
+                continue
             finish = loss if index == len(model.blocks) - 1 else None
             once = partial(_once, module, tensors, clock, autocast, finish)
             memory = partial(_memory, module, tensors, autocast, finish)
@@ -116,6 +121,21 @@ def profile_blocks(
             sizes = _sizes(block.name, module, tensors, kept, more)
             costs.append(replace(sizes, forward_s=forward_s, backward_s=backward_s, update_s=update_s))
     return costs
+
+
+def _sample(model: LayeredModel, batch: int, device: torch.device) -> Tensors:
+    return tuple(tensor if is_host_data(tensor) else tensor.to(device) for tensor in model.sample(batch))
+
+
+def _repeat(
+    earlier: BlockCost, name: str, module: nn.Module, inputs: Tensors, autocast: torch.dtype | None
+) -> tuple[Tensors, BlockCost]:
+    """Return the outputs of a block that repeats an earlier one, and its cost."""
+    outputs = _as_leaves(_forward(module, _as_leaves(inputs), autocast, None)[0])
+    sizes = _sizes(name, module, outputs, earlier.activation_bytes or 0, earlier.workspace_bytes)
+    return outputs, replace(
+        sizes, forward_s=earlier.forward_s, backward_s=earlier.backward_s, update_s=earlier.update_s
+    )
 
 
 def measure_passes(
@@ -172,20 +192,22 @@ def block_sizes(
     try:
         with (
             kept_generators(CPU),
-            scratch_blocks(model, CPU) as blocks,
+            model.scratch(CPU) as blocks,
             FakeTensorMode(allow_non_fake_inputs=True),  # the targets are real tensors
         ):  # unlike meta tensors, fake ones select the real kernels
-            return _sizes_of_blocks(model, blocks, batch, autocast, loss)
+            return _sizes_of_blocks(model, blocks, model.sample(batch), autocast, loss)
     except (AssertionError, NotImplementedError, RuntimeError, ValueError, TypeError):
         return None
 
 
-def extrapolated_sizes(model: LayeredModel, *, batch: int, autocast: torch.dtype | None = None) -> list[BlockCost]:
+def extrapolated_sizes(
+    model: LayeredModel, *, batch: int, autocast: torch.dtype | None = None, device: torch.device = CPU
+) -> list[BlockCost]:
     """Measure each block's memory for 2 and 4 real samples, and extend it linearly to `batch`; all times are 0."""
 
     def measured(size: int) -> list[BlockCost]:
-        with kept_generators(CPU), scratch_blocks(model, CPU) as blocks:
-            return _sizes_of_blocks(model, blocks, size, autocast, None)
+        with kept_generators(device), model.scratch(device) as blocks:
+            return _sizes_of_blocks(model, blocks, _sample(model, size, device), autocast, None)
 
     def extended(two: BlockCost, four: BlockCost) -> BlockCost:
         sizes = {
@@ -200,13 +222,17 @@ def extrapolated_sizes(model: LayeredModel, *, batch: int, autocast: torch.dtype
 def _sizes_of_blocks(
     model: LayeredModel,
     blocks: Iterable[nn.Module],
-    batch: int,
+    tensors: Tensors,
     autocast: torch.dtype | None,
     loss: Callable[[Tensors], Tensor] | None,
 ) -> list[BlockCost]:
-    costs, tensors = [], model.sample(batch)
+    costs: list[BlockCost] = []
     for index, built in enumerate(blocks):
         block, module = model.blocks[index], _AsAStage(model, index, built).train()
+        if (earlier := model.repeated_block(index)) is not None:
+            tensors, cost = _repeat(costs[earlier], block.name, module, tensors, autocast)
+            costs.append(cost)
+            continue
         finish = loss if index == len(model.blocks) - 1 else None
         kept, more = _memory(module, tensors, autocast, finish)
         tensors = _as_leaves(_forward(module, _as_leaves(tensors), autocast, None)[0])

@@ -10,7 +10,7 @@ import random
 import sys
 import sysconfig
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cache, partial
 from operator import is_
 from types import CellType, CodeType, FunctionType, MethodType, SimpleNamespace
@@ -167,9 +167,11 @@ class Snapshot:
         """Return what has changed: its full name -> (the name of its holder, its key in that or None).
 
         Args:
-            later: the holders that have these names now, if they may have been replaced.
+            later: the holders that have these names now. With it, a container that was replaced by an equal one has
+                not changed.
         """
         found: dict[str, tuple[str, Any]] = {}
+        equal = partial(_equal, by_name=later is not None)
         for name, (holder, before) in self._saved.items():
             now = _contents(holder if later is None else later.get(name, holder))
             if _identical(before, now):
@@ -177,9 +179,9 @@ class Snapshot:
             if isinstance(before, dict) and isinstance(now, dict):
                 path = name.rstrip()
                 path = path.rpartition(".")[0] if path.endswith(_MEMBERS) else path
-                keys = (key for key in {**before, **now} if not _equal(before.get(key, _ABSENT), now.get(key, _ABSENT)))
+                keys = (key for key in {**before, **now} if not equal(before.get(key, _ABSENT), now.get(key, _ABSENT)))
                 found |= {_joined(path, key): (name, key) for key in keys}
-            elif len(before) != len(now) or not all(map(_equal, before, now)):
+            elif len(before) != len(now) or not all(map(equal, before, now)):
                 found[name.rstrip()] = name, None
         return found
 
@@ -237,26 +239,28 @@ def _identical(one: Any, other: Any) -> bool:
     return all(map(is_, one, other)) and (type(one) is list or all(map(is_, one.values(), other.values())))
 
 
-def _equal(one: Any, other: Any) -> bool:
-    """Whether two values are the same for a forward. Mutable containers are compared under their own names."""
+def _equal(one: Any, other: Any, *, by_name: bool = False) -> bool:
+    """Whether two values are the same for a forward; `by_name` leaves containers to be compared under their names."""
     if one is other or type(one) is not type(other):
         return one is other
     if isinstance(one, tuple):
         return len(one) == len(other) and all(map(_equal, one, other))
     if isinstance(one, _GeneratorState):
-        return one.text == other.text
-    return one == other if type(one) in _SCALARS else isinstance(one, dict | list | set | deque)
+        return bool(one.text == other.text)
+    return one == other if type(one) in _SCALARS else by_name and isinstance(one, dict | list | set | deque)
 
 
 class _GeneratorState:
     """The state of a random generator of torch, NumPy or `random`; `text` compares it."""
 
     def __init__(self, generator: Any) -> None:
+        state: Any
+        self.restore: Callable[[], object]
         if isinstance(generator, np.random.Generator):
             state = generator.bit_generator.state
             self.restore = partial(setattr, generator.bit_generator, "state", state)
         elif isinstance(generator, random.SystemRandom):
-            state, self.restore = None, partial(bool)
+            state, self.restore = None, lambda: None
         elif isinstance(generator, random.Random):
             state = generator.getstate()
             self.restore = partial(generator.setstate, state)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 # Functions that a placeholder answers as well as the real tensor.
 METADATA = frozenset(
@@ -78,3 +79,32 @@ def set_value(tensor: Tensor, value: Tensor) -> None:
             tensor._backward_hooks = hooks
         if accumulation_hooks is not None:
             tensor._post_accumulate_grad_hooks = accumulation_hooks
+
+
+def views_of_others(parameters: Iterable[nn.Parameter]) -> list[tuple[nn.Parameter, nn.Parameter]]:
+    """Return (view, base) for each trainable parameter that is a contiguous one's memory in another shape or order.
+
+    peft ties the adapters of tied embeddings in this way. Both are trained, and each update changes both.
+    """
+    trained = [each for each in parameters if type(each) is nn.Parameter and each.requires_grad and not each.is_meta]
+    bases: dict[tuple[int, int, torch.dtype], nn.Parameter] = {}
+    found = []
+    for each in sorted(dict.fromkeys(trained), key=lambda each: not each.is_contiguous()):
+        if each.numel() and each.layout is torch.strided:
+            base = bases.setdefault((each.data_ptr(), each.numel(), each.dtype), each)
+            span = 1 + sum((size - 1) * stride for size, stride in zip(each.shape, each.stride(), strict=True))
+            found += [(each, base)] if base is not each and base.is_contiguous() and span == each.numel() else []
+    return found
+
+
+@contextmanager
+def keeping_views(parameters: Iterable[nn.Parameter]) -> Iterator[None]:
+    """Make the `views_of_others` views again after the body, which may give each parameter new memory."""
+    views = [(view, base, view.stride()) for view, base in views_of_others(parameters)]
+    try:
+        yield
+    finally:
+        for view, base, stride in views:
+            if not (view.is_meta or base.is_meta):
+                base.data = base.data.contiguous()
+                view.data = base.data.as_strided(view.shape, stride)

@@ -15,10 +15,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
+from functools import partial
 from threading import Condition
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.flat_params import StageVector
@@ -44,7 +45,7 @@ class EarlyGradients:
         send: Callable[[Tensor, int], None],
         background: BackgroundRunner,
     ) -> None:
-        self._weights, self._vector, self._late, self._send = weights, vector, late, send
+        self._weights, self._vector, self._send = weights, vector, send
         self._background = background
         self._parts = vector.parts
         self._indices = {part.name: place for place, part in enumerate(self._parts)}
@@ -54,14 +55,9 @@ class EarlyGradients:
         self._missing: set[int] = set()
         self._sent = 0  # the offset from which the gradient has been sent
         self._pending: list[Future[None]] = []
-        weights.on_new_leaf(self._watch)
-
-    def _watch(self, index: int, leaf: nn.Parameter) -> None:
-        name = self._weights.slots[index].name
-        if name not in self._late:
-            leaf.register_post_accumulate_grad_hook(  # type: ignore[no-untyped-call]
-                lambda parameter: self._arrived(name, parameter.grad)
-            )
+        for index, slot in enumerate(weights.slots):
+            if slot.name not in late:
+                weights.on_gradient(index, partial(self._arrived, slot.name))
 
     def open(self) -> None:
         """Start sending: the next backward is the last before the update, so its gradients are final.
@@ -74,7 +70,8 @@ class EarlyGradients:
         self._sent = self._flat.numel()
 
     @torch.no_grad()
-    def _arrived(self, name: str, gradient: Tensor | None) -> None:
+    def _arrived(self, name: str, parameter: Tensor) -> None:
+        gradient = parameter.grad
         if not self._open or gradient is None:
             return
         self._views[name].copy_(gradient)

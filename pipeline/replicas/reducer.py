@@ -15,12 +15,13 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from time import perf_counter
 from typing import Protocol
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Tensor
 
 from pipeline.core.peers import COUNTS, Group
 from pipeline.errors import GroupBroken, UserError
@@ -92,13 +93,8 @@ class GradientReducer:
         self._open = False
         self._started = 0
         self.bytes_sent = 0
-        weights.on_new_leaf(self._watch)
-
-    def _watch(self, index: int, leaf: nn.Parameter) -> None:
-        if index not in self._late:
-            leaf.register_post_accumulate_grad_hook(  # type: ignore[no-untyped-call]
-                lambda parameter: self._arrived(index, parameter)
-            )
+        for index in sorted(set(range(len(weights.slots))) - self._late):
+            weights.on_gradient(index, partial(self._arrived, index))
 
     def open(self) -> None:
         """Start reducing: the next backward is the last before the update, so its gradients are final."""

@@ -52,6 +52,7 @@ class PipelineSpec:
         norm: whether the global gradient norm is computed before every update.
         lagged_norm: whether that norm takes the other workers' parts from `workers` updates before, without waiting.
         ties: the links that carry tied parameters; `tie` is shorthand for a single one.
+        ties_sent_before: whether the caller sends the tied weights before the program, which then sends none.
         ordered: whether all device transfers are launched in one shared order (`launch_order.py`).
     """
 
@@ -70,6 +71,7 @@ class PipelineSpec:
     lagged_norm: bool = False
     tie: TieLink | None = None
     ties: tuple[TieLink, ...] = ()
+    ties_sent_before: bool = False
     ordered: bool = False
 
     def __post_init__(self) -> None:

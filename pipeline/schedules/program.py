@@ -78,6 +78,8 @@ def _unordered(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterab
     for link, (owner, _) in enumerate(spec.links):
         if worker == owner:
             order = with_owned_weights(order, link)
+    if spec.ties_sent_before:
+        order = (action for action in order if action.op not in (Op.SEND_TIED_WEIGHT, Op.RECV_TIED_WEIGHT))
     if spec.replicas > 1:
         order = with_reduce(order)
     if spec.norm:

@@ -11,8 +11,8 @@ sums of squares loses all precision when the mean is large.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, cast
+from functools import cache
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -21,34 +21,20 @@ from torch.nn.modules.batchnorm import _BatchNorm, _LazyNormBase, _NormBase
 
 from pipeline.errors import UserError
 
+_ACCUMULATORS = ("_mean", "_deviations", "_count")
+
 
 class DeferredBatchNorm(_BatchNorm):
-    """A BatchNorm1d, 2d or 3d that updates its running statistics in `commit()`; its state dict is the original's."""
+    """The base that `defer_batch_norm` adds to a BatchNorm, which then updates its statistics in `commit()`."""
 
-    def __init__(self, original: _BatchNorm) -> None:
-        super().__init__(
-            original.num_features, original.eps, original.momentum, original.affine, original.track_running_stats
-        )
-        self._parameters, self._buffers = original._parameters, original._buffers
-        self._check: Callable[[Any, Tensor], Any] = type(original)._check_input_dim
-        self._forward_pre_hooks, self._forward_hooks = original._forward_pre_hooks, original._forward_hooks
-        self.train(original.training)
-        if self.running_mean is not None:  # per-channel statistics since the last commit
-            wide = _wide(self.running_mean)
-            for name, shape in (("_mean", self.num_features), ("_deviations", self.num_features), ("_count", 1)):
-                self.register_buffer(name, torch.zeros(shape, dtype=wide.dtype, device=wide.device), persistent=False)
-
-    _mean: Tensor
+    _mean: Tensor  # with the next two: per-channel statistics since the last commit
     _deviations: Tensor
     _count: Tensor
-
-    def _check_input_dim(self, input: Tensor) -> None:
-        self._check(self, input)
 
     def forward(self, input: Tensor) -> Tensor:  # (batch, channels, ...)
         if not self.training or self.running_mean is None:
             return super().forward(input)
-        self._check_input_dim(input)
+        self._check_input_dim(input)  # type: ignore[no-untyped-call]
         with torch.no_grad():
             self._accumulate(input.to(self._mean.dtype))
         return functional.batch_norm(input, None, None, self.weight, self.bias, True, 0.0, self.eps)
@@ -79,37 +65,46 @@ class DeferredBatchNorm(_BatchNorm):
 
 
 def defer_batch_norm(module: nn.Module) -> nn.Module:
-    """Return `module` with every BatchNorm replaced by a deferred one that shares its parameters and buffers.
+    """Make every BatchNorm in `module` a deferred one, in place, and return `module`.
 
     Raises:
         UserError: another kind of layer keeps running statistics.
     """
-    return _deferred(module, {})
+    for part in module.modules():
+        if isinstance(part, _NormBase) and part.track_running_stats and not isinstance(part, DeferredBatchNorm):
+            _defer(part)
+    return module
 
 
-def _deferred(module: nn.Module, known: dict[int, nn.Module]) -> nn.Module:
-    """Replace recursively; `known` maps ids to replacements, so that a shared module stays shared."""
-    if id(module) not in known:
-        known[id(module)] = _replacement(module)
-        for name, child in module._modules.items():
-            if child is not None:
-                module._modules[name] = _deferred(child, known)
-    return known[id(module)]
+def _defer(norm: _NormBase) -> None:
+    was_training = norm.training
+    norm.train()
+    is_frozen, norm.training = not norm.training, was_training
+    if is_frozen or norm.running_mean is None:  # its own `train` freezes the statistics
+        return
+    kind: Any = type(norm)
+    if kind.forward is not _BatchNorm.forward or isinstance(norm, _LazyNormBase):
+        raise UserError(
+            f"--batchnorm deferred cannot keep the running statistics of a {kind.__name__}; give the model "
+            "BatchNorm1d, BatchNorm2d or BatchNorm3d, or choose --batchnorm microbatch"
+        )
+    wide = _wide(norm.running_mean)
+    for name, size in zip(_ACCUMULATORS, (norm.num_features, norm.num_features, 1), strict=True):
+        norm.register_buffer(name, torch.zeros(size, dtype=wide.dtype, device=wide.device), persistent=False)
+    norm.__class__ = _deferred_class(kind)
 
 
-def _replacement(module: nn.Module) -> nn.Module:
-    if not isinstance(module, _NormBase) or not module.track_running_stats:
-        return module
-    module.train()
-    if not module.training:  # its own `train` freezes the statistics
-        return module
-    standard = isinstance(module, _BatchNorm) and type(module).forward is _BatchNorm.forward
-    if standard and not isinstance(module, _LazyNormBase):
-        return DeferredBatchNorm(cast(_BatchNorm, module))
-    raise UserError(
-        f"--batchnorm deferred cannot keep the running statistics of a {type(module).__name__}; give the model "
-        "BatchNorm1d, BatchNorm2d or BatchNorm3d, or choose --batchnorm microbatch"
-    )
+@cache
+def _deferred_class(kind: type) -> Any:
+    return type(kind.__name__, (DeferredBatchNorm, kind), {})
+
+
+def stop_deferring(norm: nn.Module) -> None:
+    """Undo `defer_batch_norm` for one layer."""
+    if isinstance(norm, DeferredBatchNorm):
+        for name in _ACCUMULATORS:
+            delattr(norm, name)
+        norm.__class__ = type(norm).__bases__[1]
 
 
 def _wide(tensor: Tensor) -> Tensor:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import torch
 from torch import nn
 
-from pipeline.stage.batchnorm import DeferredBatchNorm, defer_batch_norm
+from pipeline.stage.batchnorm import DeferredBatchNorm, defer_batch_norm, stop_deferring
 
 MAX_VARIANTS = 128  # per compiled block class: shapes x train or eval x batch sizes
 
@@ -52,17 +53,21 @@ class BlockModule:
     sequential: bool = False
 
 
-def prepared(block: BlockModule, options: StageOptions) -> BlockModule:
-    """Return the block with the configured norm layers and memory format, and with dense gradients."""
-    module = defer_batch_norm(block.module) if options.deferred_batchnorm else block.module
+def prepare(module: nn.Module, options: StageOptions, undo: ExitStack) -> None:
+    """Give a block the configured norm layers and memory format, and dense gradients; `undo` reverts its modules."""
+    if options.deferred_batchnorm:
+        defer_batch_norm(module)
     if options.channels_last:
-        module = module.to(memory_format=torch.channels_last)
+        module.to(memory_format=torch.channels_last)
     for part in module.modules():
-        if isinstance(part, nn.Embedding | nn.EmbeddingBag):
+        if isinstance(part, DeferredBatchNorm):
+            undo.callback(stop_deferring, part)
+        if isinstance(part, nn.Embedding | nn.EmbeddingBag) and part.sparse:
             part.sparse = False
+            undo.callback(setattr, part, "sparse", True)
         if isinstance(part, nn.RNNBase):
             vars(part)["flatten_parameters"] = _leave_in_place
-    return replace(block, module=module)
+            undo.callback(vars(part).pop, "flatten_parameters", None)
 
 
 def _leave_in_place() -> None:

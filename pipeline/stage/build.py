@@ -13,7 +13,10 @@ from pipeline.errors import UserError
 from pipeline.models.criterion import Criterion
 from pipeline.models.layered import LayeredModel, build_selected, tie
 from pipeline.models.module_copies import private_copy
+from pipeline.models.replay.blocks import instance_of
+from pipeline.models.replay.cut import CutModel
 from pipeline.models.shared import SharedParameter, check_shared_norms, shared_parameters, with_all_ties
+from pipeline.models.tensor_access import keeping_views
 from pipeline.schedules.pipeline_spec import PipelineSpec, worker_of
 from pipeline.stage.optim.bound import OptimizerBinder
 from pipeline.stage.rng import GENERATOR_LOCK
@@ -89,9 +92,15 @@ def make_stage(
         ties = _ties(model, shared, counts, stages_per_worker)
         model = with_all_ties(model, shared)
         modules = _build(model, [index for blocks in held.values() for index in blocks], shared, seed)
+        if (instance := instance_of(modules)) is not None:
+            instance.place(device, [stage for stage, count in enumerate(counts) for _ in range(count)])
+        with keeping_views(parameter for module in modules for parameter in module.parameters()):
+            placed = {
+                index: _placed(model, index, modules[index], device) for blocks in held.values() for index in blocks
+            }
         chunks = [
             Chunk(
-                [_placed(model, index, modules[index], device) for index in blocks],
+                [placed[index] for index in blocks],
                 first=stage == 0,
                 criterion=criterion if stage == len(counts) - 1 else None,
                 window=(in_flight or {}).get(stage, 1),
@@ -112,6 +121,9 @@ def _placed(model: LayeredModel, index: int, module: nn.Module, device: torch.de
 
 def _build(model: LayeredModel, held: Sequence[int], shared: Sequence[SharedParameter], seed: int) -> list[nn.Module]:
     """Return one module per block: an `Identity`, unless the block is held here or initialises a tied weight."""
+    if isinstance(model, CutModel):  # whose tied parameters are the same objects
+        built = build_selected(model, held, seed)
+        return [built.get(index, nn.Identity()) for index in range(len(model.blocks))]
     owners = {each.owner.block for each in shared if any(use.block in held for use in each.uses)}
     built = _unshared(model, build_selected(model, sorted({*held, *owners}), seed))
     modules = [built.get(index, nn.Identity()) for index in range(len(model.blocks))]

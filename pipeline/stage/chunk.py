@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from pipeline.models.boundary import Call
 from pipeline.models.criterion import Criterion
 from pipeline.models.replay.blocks import Segment
+from pipeline.models.replay.intercept import UnitSeeds
 from pipeline.stage.blocks import BlockModule
+from pipeline.stage.recompute import ForwardState
 from pipeline.stage.split_backward import WeightGradients
-from pipeline.stage.state_dict import BufferBackup
 from pipeline.stage.weights import Version
 from pipeline.transport.protocol import Tensors
 
@@ -25,10 +26,12 @@ class InFlight:
     inputs: Tensors
     outputs: Tensors  # with their graph; empty while they wait to be recomputed
     version: Version
-    loans: Sequence[nn.Parameter]  # the versions of borrowed parameters that its forward used
+    loans: Sequence[Tensor]  # the versions of borrowed parameters that its forward used
     targets: Tensors = ()
     counts: Any = None
     postponed: WeightGradients | None = None  # between the halves of a split backward
+    seeds: UnitSeeds | None = None  # of a cut model's forward
+    rewind: Callable[[], None] | None = None  # restores the state that its forward saw, to recompute it
 
 
 @dataclass
@@ -49,7 +52,7 @@ class Chunk:
     in_flight: dict[int, InFlight] = field(default_factory=dict, init=False)
     steps: list[tuple[int, Call]] = field(default_factory=list, init=False)  # (block index, callable)
     segment: Segment | None = field(default=None, init=False)  # replaces `steps` for the blocks of a cut model
-    statistics: BufferBackup | None = field(default=None, init=False)  # set if forwards are recomputed
+    state: ForwardState | None = field(default=None, init=False)  # set if forwards are recomputed
 
     @property
     def modules(self) -> list[tuple[str, nn.Module]]:

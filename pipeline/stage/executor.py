@@ -430,8 +430,7 @@ class Executor:
     def _recv_tied_gradient(self, action: Action) -> None:
         gradients = self.transport.recv(self._links[action.link][1], "T", action.microbatch)
         for name, gradient in zip(self._tied_names[action.link], gradients, strict=True):
-            if gradient.numel():  # otherwise the borrower did not use it
-                self.stage.add_gradient(self.stage.weights.slot_of[name], gradient)
+            self.stage.add_tied_gradient(name, gradient)
 
     def _send_tied_weight(self, action: Action) -> None:
         values = tuple(self.stage.value_of(name).clone() for name in self._tied_names[action.link])

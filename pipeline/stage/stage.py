@@ -10,8 +10,9 @@ If a worker holds several stages of the model, each is a `Chunk`; they share the
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from threading import RLock
@@ -25,18 +26,21 @@ from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs, is_differentiable, pack, to_outputs, unpack, writable
 from pipeline.models.forward_code import may_be_sparse, may_recompute, may_unfreeze
-from pipeline.models.replay.blocks import Segment, fused
-from pipeline.stage.blocks import BlockModule, StageOptions, compiler, deferred_norms, prepared
+from pipeline.models.replay.blocks import fused, instance_of, layers_of
+from pipeline.models.replay.intercept import UnitSeeds
+from pipeline.models.snapshot import Reachable
+from pipeline.stage.blocks import BlockModule, StageOptions, compiler, deferred_norms, prepare
 from pipeline.stage.chunk import Chunk, InFlight
 from pipeline.stage.optim.base import OptimizerFactory, ParamGroups
 from pipeline.stage.optim.bound import BoundOptimizer, OptimizerBinder
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import fill_missing, momenta, reset, state_keys
 from pipeline.stage.optim.unwrapped_step import build_optimizer
+from pipeline.stage.recompute import ForwardState
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.stage.split_backward import backward_inputs
-from pipeline.stage.state_dict import BufferBackup, Home, copied, find_homes, model_state, read_homes
-from pipeline.stage.tied_weights import Tie, borrow
+from pipeline.stage.state_dict import EXTRA_STATE, Home, copied, find_homes, model_state, read_homes
+from pipeline.stage.tied_weights import Tie, borrow, run_hooks, without_hooks
 from pipeline.stage.weights import Version, Weights, parameter_refs
 from pipeline.transport.protocol import Tensors
 
@@ -84,19 +88,31 @@ class Stage:
     ) -> None:
         self.options = options or StageOptions()
         self.device, self.chunks, self.ties = device, chunks, tuple(ties)
+        self.modules = [module for chunk in chunks for module in chunk.modules]
+        instance = instance_of(module for _, module in self.modules)
+        outer = {} if instance is None else instance.outer_extra_state
+        self._outer_homes = {name: Home(module, EXTRA_STATE) for name, module in outer.items()}
+        self._undo = ExitStack()
+        if instance is not None and instance.recipe.in_place:
+            instance.recipe.cleanup.callback(self.close)
         for chunk in chunks:
             self._prepare(chunk)
-        self.modules = [module for chunk in chunks for module in chunk.modules]
         self.train(True)  # from_pretrained gives eval mode; and a module's own `train` may freeze parameters
-        self.borrowed = borrow(self.modules, borrowed or {})
+        self.borrowed = borrow(self.modules, borrowed or {}, private=instance is None)
         self._aliases = aliases.union(borrowed or {}, owners or {})
         fixed = {tie.owner_name for tie in ties if tie.frozen}  # their copies on other workers are never refreshed
-        unfreezable = {
-            name for name in self._parameters_of(may_unfreeze) if (owners or {}).get(name, name) not in fixed
-        }
+        layers = [layer for each in self.modules for layer in layers_of(*each) if may_unfreeze(layer[1])]
+        anywhere = getattr(instance, "may_unfreeze", False) or getattr(optimizer, "may_unfreeze", False)
+        thawing = parameter_refs(self.modules if anywhere else layers)
+        unfreezable = {name for name, _, _ in thawing if (owners or {}).get(name, name) not in fixed}
         self.weights = Weights(
             self.modules, exclude=frozenset(borrowed or {}), owners=owners or {}, unfreezable=unfreezable
         )
+        self._undo.callback(self.weights.close)
+        lent = (tie.owner_name for tie in ties if not tie.frozen and tie.owner_name in self.weights.slot_of)
+        self._borrowers, self._tied_gradients = Counter(lent), Counter[str]()  # by name: expected, and received so far
+        self._tied = [self.weights.parameters[self.weights.slot_of[name]] for name in self._borrowers]
+        self._tied += [loan.leaf for loan in self.borrowed]
         self._recomputes = any(may_recompute(module) for _, module in self.modules)
         self.user_optimizer: BoundOptimizer | None = None
         if isinstance(optimizer, OptimizerBinder):
@@ -115,6 +131,10 @@ class Stage:
         self.waited_s = 0.0  # time that the current forward has waited for weights
         self._seeded = SeededCaller(generators_of(device))
 
+    def close(self) -> None:
+        """Leave the modules as ordinary ones, with the newest weights."""
+        self._undo.close()
+
     def _build_optimizer(self, factory: OptimizerFactory) -> None:
         self._groups = _decay_groups(self.weights, self.options.decay_norm_and_bias)
         leaves = self.weights.newest.leaves
@@ -130,7 +150,8 @@ class Stage:
     def _prepare(self, chunk: Chunk) -> None:
         """Apply the options to the chunk's blocks, and build their callables."""
         options = self.options
-        chunk.blocks = [prepared(block, options) for block in chunk.blocks]
+        for block in chunk.blocks:
+            prepare(block.module, options, self._undo)
         wrap = compiler(options.compile_backend) if options.compile else (lambda module: module)
         chunk.segment = fused([block.module for block in chunk.blocks], wrap)
         chunk.steps = [
@@ -139,7 +160,10 @@ class Stage:
             if chunk.segment is None
         ]
         if options.recompute and chunk.window > 1:
-            chunk.statistics = BufferBackup(chunk.modules)
+            blocks = nn.ModuleList(block.module for block in chunk.blocks)
+            chunk.state = ForwardState(
+                chunk.segment.reachable() if chunk.segment else Reachable(blocks, functions=False)
+            )
 
     def _parameters_of(self, chosen: Callable[[nn.Module], bool]) -> set[str]:
         """Return the full names of the parameters of the chosen blocks."""
@@ -170,12 +194,15 @@ class Stage:
         inputs = tuple(self._to_device(tensor, local) for tensor in inputs)
         if not local.first:
             inputs = tuple(_leaf(tensor) for tensor in inputs)
-        entry = InFlight(inputs, (), self.weights.hold(), [loan.leaf for loan in self.borrowed], targets, counts)
+        entry = InFlight(inputs, (), self.weights.hold(), [loan.value for loan in self.borrowed], targets, counts)
         local.in_flight[microbatch] = entry
         with self.weights.installed(entry.version):
-            if local.statistics is not None:
-                with torch.no_grad():  # on copies, since an in-place operation must not be applied twice
-                    return self._compute(local, microbatch, entry, tuple(tensor.clone() for tensor in inputs))
+            if local.state is not None:
+                with self._statistics_lock:
+                    entry.rewind = local.state.save()
+                with torch.set_grad_enabled(local.segment is not None):  # a tape says which tensors have a graph
+                    copies = tuple(each.clone() for each in inputs)  # an in-place operation must not be applied twice
+                    return tuple(output.detach() for output in self._compute(local, microbatch, entry, copies))
             entry.outputs = self._compute(local, microbatch, entry, inputs)
         return tuple(output.detach() for output in entry.outputs)
 
@@ -190,7 +217,7 @@ class Stage:
         with self._accumulating(entry):
             outputs, given = self._roots(local, microbatch, entry, gradients)
             if outputs:  # otherwise everything upstream is frozen
-                with self._generators():
+                with self._repeating_units(local, entry):
                     torch.autograd.backward(outputs, given)
         self.weights.release(entry.version)
         return _input_gradients(local, entry)
@@ -202,7 +229,7 @@ class Stage:
         with self._accumulating(entry):
             outputs, given = self._roots(local, microbatch, entry, gradients)
             if outputs:
-                with self._generators():
+                with self._repeating_units(local, entry):
                     entry.postponed = backward_inputs(outputs, given, [x for x in entry.inputs if x.requires_grad])
         entry.outputs = ()
         return _input_gradients(local, entry)
@@ -218,33 +245,36 @@ class Stage:
     @contextmanager
     def _accumulating(self, entry: InFlight) -> Iterator[None]:
         """Let a backward add to the gradients so far, through the weights that the micro-batch's forward used."""
-        with self._weights_of(entry):  # for --recompute, and for torch.utils.checkpoint inside a block
-            self.weights.lend_gradients(entry.version)
+        with self._weights_of(entry), without_hooks(self._tied) if self._tied else nullcontext():
+            self.weights.lend_gradients()
             yield
-        self.weights.collect_gradients(entry.version)
+        self.weights.collect_gradients()
 
-    def _generators(self) -> AbstractContextManager[Any]:
-        """Return the lock that a backward needs if it may run torch.utils.checkpoint, which rewinds the generators."""
-        return GENERATOR_LOCK if self._recomputes else nullcontext()
+    def _repeating_units(self, local: Chunk, entry: InFlight) -> AbstractContextManager[Any]:
+        """Context of a backward, in which torch.utils.checkpoint may rewind the generators and run units again."""
+        if local.segment is None or entry.seeds is None or not entry.seeds.in_checkpoints:
+            return GENERATOR_LOCK if self._recomputes else nullcontext()
+        stack = ExitStack()
+        stack.enter_context(GENERATOR_LOCK)
+        stack.enter_context(local.segment.in_backward(entry.seeds))
+        return stack
 
     @contextmanager
     def _weights_of(self, entry: InFlight) -> Iterator[None]:
         """Install the weights that a micro-batch's forward used; on exit, collect the borrowed ones' gradients."""
-        for loan, leaf in zip(self.borrowed, entry.loans, strict=True):
-            leaf.grad = loan.gradient
-            loan.install(leaf)
+        for loan, value in zip(self.borrowed, entry.loans, strict=True):
+            loan.leaf.data, loan.leaf.grad = value, loan.gradient
         with self.weights.installed(entry.version):
             yield
-        for loan, leaf in zip(self.borrowed, entry.loans, strict=True):
-            loan.gradient, leaf.grad = leaf.grad, None
-            loan.install(loan.leaf)
+        for loan in self.borrowed:
+            loan.gradient, loan.leaf.grad, loan.leaf.data = loan.leaf.grad, None, loan.value
 
     def _roots(
         self, local: Chunk, microbatch: int, entry: InFlight, gradients: Tensors
     ) -> tuple[list[Tensor], list[Tensor | None]]:
         """Return the outputs from which a backward starts, recomputed if necessary, and their gradients."""
-        if local.statistics is not None:
-            self._recompute(local, local.statistics, microbatch, entry)
+        if local.state is not None:
+            self._recompute(local, local.state, microbatch, entry)
         if local.criterion is not None:
             scale = self.scaler.scale
             if not entry.outputs[0].requires_grad:
@@ -256,20 +286,24 @@ class Stage:
         ]
         return [out for out, _ in pairs], [grad for _, grad in pairs]
 
-    def _recompute(self, local: Chunk, statistics: BufferBackup, microbatch: int, entry: InFlight) -> None:
-        """Repeat the forward with the same weights and random numbers, without counting its statistics twice."""
+    def _recompute(self, local: Chunk, state: ForwardState, microbatch: int, entry: InFlight) -> None:
+        """Repeat the forward with the same weights, state and random numbers, without counting anything twice."""
+        assert entry.rewind is not None
         with self._statistics_lock:
-            statistics.keep()
+            restore = state.save()
+            entry.rewind()
             sums, self._sums = self._sums, _RunningSums()
             entry.outputs = self._compute(local, microbatch, entry, entry.inputs)
-            self._sums = sums
-            statistics.restore()
+            self._sums, entry.rewind = sums, None
+            restore()
 
     def _compute(self, local: Chunk, microbatch: int, entry: InFlight, inputs: Tensors) -> Tensors:
         name = self.name_of(microbatch)
         with self._statistics_lock, self._autocast():
-            outputs = self._run_blocks(local, inputs, name)
-            self.weights.reclaim(entry.version)
+            if local.segment is not None:
+                entry.seeds = UnitSeeds(lambda unit: self._seeded.reseed(self._seed_of(unit, name)))
+            outputs = self._run_blocks(local, inputs, name, entry.seeds)
+            self.weights.reclaim()
             if local.criterion is None:
                 return outputs
             after = local.blocks[-1].index + 1
@@ -277,28 +311,21 @@ class Stage:
         self._sums.add(sums)
         return (loss,)
 
-    def _run_blocks(self, local: Chunk, tensors: Tensors, microbatch: int | None) -> Tensors:
+    def _run_blocks(
+        self, local: Chunk, tensors: Tensors, microbatch: int | None, seeds: UnitSeeds | None = None
+    ) -> Tensors:
         if local.segment is not None:
-            return self._run_segment(local, local.segment, tensors, microbatch)
+            self.waited_s += self.weights.reach()  # not block by block: the forward holds the generators' lock
+            inputs = tensors if local.first else tuple(map(writable, tensors))
+            if microbatch is None:
+                return local.segment(inputs)
+            return self._seeded.call(local.blocks[0].index, self._seed_of(0, microbatch), local.segment, inputs, seeds)
         value = from_inputs(tensors) if local.first else unpack(tuple(map(writable, tensors)))
         for index, call in local.steps:
             if self.weights.late:
                 self.waited_s += self.weights.reach(self._slots_of[index])
             value = call(value) if microbatch is None else self._call(index, microbatch, call, value)
         return pack(value, str(local.blocks[-1].index)) if local.criterion is None else to_outputs(value)
-
-    def _run_segment(self, local: Chunk, segment: Segment, tensors: Tensors, microbatch: int | None) -> Tensors:
-        """Run the blocks of a cut model in one forward, which still gives each block its own seed."""
-        self.waited_s += self.weights.reach()  # not block by block: the forward holds the generators' lock
-        inputs = tensors if local.first else tuple(map(writable, tensors))
-        if microbatch is None:
-            return segment(inputs)
-
-        def on_block(index: int) -> None:
-            self._seeded.reseed(self._seed_of(index, microbatch))
-
-        outputs: Tensors = self._call(local.blocks[0].index, microbatch, segment, inputs, on_block)
-        return outputs
 
     @cached_property
     def _slots_of(self) -> dict[int, list[int]]:
@@ -492,7 +519,7 @@ class Stage:
         local = self.chunks[chunk]
         with self._autocast():
             outputs = self._run_blocks(local, tuple(self._to_device(tensor, local) for tensor in inputs), None)
-            self.weights.reclaim(self.weights.newest)
+            self.weights.reclaim()
             if local.criterion is None:
                 return outputs
             _, sums = local.criterion(outputs, targets, local.criterion.count(targets))
@@ -503,9 +530,16 @@ class Stage:
         for _, module in self.modules:
             module.train(training)
 
-    def add_gradient(self, slot: int, gradient: Tensor) -> None:
-        """Add the gradient that a borrower of parameter `slot` computed."""
-        self.weights.add_gradient(slot, gradient)
+    def add_tied_gradient(self, name: str, gradient: Tensor) -> None:
+        """Add a borrower's gradient of a parameter, which is empty if it has none; after the last, run its hooks."""
+        weights, slot = self.weights, self.weights.slot_of[name]
+        if gradient.numel():
+            weights.add_gradient(slot, gradient)
+        self._tied_gradients[name] += 1
+        if self._tied_gradients[name] == self._borrowers[name]:
+            self._tied_gradients[name] = 0
+            if (total := weights.gradients[slot]) is not None:
+                weights.gradients[slot] = run_hooks(weights.parameters[slot], total)
 
     def value_of(self, name: str) -> Tensor:
         """Return the newest value of a parameter that this stage owns, by its full name."""
@@ -521,7 +555,7 @@ class Stage:
 
     def homes(self) -> dict[str, Home]:
         """Return where the buffers and the extra state are kept, by their names in `model_state`."""
-        found = find_homes(self.modules).items()
+        found = (self._outer_homes | find_homes(self.modules)).items()
         return {f"model.{name}": home for name, home in found if home.buffer is None or not home.buffer.is_meta}
 
     def restore(self, values: Mapping[str, Tensor | None]) -> None:
@@ -557,12 +591,14 @@ class Stage:
 
     def borrowed_state(self) -> dict[str, Tensor]:
         """Return the borrowed parameters as targets for loading weights, keyed by 'model.' + the owner's name."""
-        return {f"model.{loan.owner_name}": loan.leaf.detach() for loan in self.borrowed}
+        return {f"model.{loan.owner_name}": loan.value for loan in self.borrowed}
 
     def frozen_copies(self) -> dict[str, Tensor]:
-        """Return the part of `borrowed_state` that the owner never sends, and that a joining replica must be given."""
+        """Return the state that other stages store but never send, and that a joining replica must be given."""
         frozen = {f"model.{tie.owner_name}" for tie in self.ties if tie.frozen}
-        return {name: tensor for name, tensor in self.borrowed_state().items() if name in frozen}
+        outer = read_homes({f"model.{name}": home for name, home in self._outer_homes.items()})
+        copies = {name: tensor for name, tensor in self.borrowed_state().items() if name in frozen}
+        return copies | {name: value for name, value in outer.items() if value is not None}
 
 
 def _decay_groups(weights: Weights, decay_norm_and_bias: bool) -> list[dict[str, Any]]:

@@ -21,13 +21,13 @@ from torch import Tensor, nn
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.models.replay.plan import EXTRA_STATE as EXTRA_STATE
 from pipeline.stage.json_state import decode, encode
 
 logger = get_logger(__name__)
 
 Modules = Sequence[tuple[str, nn.Module]]  # (prefix of its names, module)
 
-EXTRA_STATE = "_extra_state"
 STATISTICS = ("running_mean", "running_var")
 PACKED = b'["heturun extra state", '  # how the tensor begins that holds any other value
 _warn_once = cache(logger.warning)
@@ -182,23 +182,3 @@ def floating_buffers(homes: Sequence[Home]) -> list[Tensor]:
 def copied(tensor: Tensor) -> Tensor:
     """Return a detached copy on the CPU."""
     return tensor.detach().to("cpu", copy=True)
-
-
-class BufferBackup:
-    """Saves and restores a stage's buffers (running statistics) around a recomputation, with one kernel per dtype."""
-
-    def __init__(self, modules: Modules) -> None:
-        live: dict[torch.dtype, list[Tensor]] = {}
-        for _, module in modules:
-            for buffer in module.buffers():
-                # `.data`: autograd saves these but never reads them
-                live.setdefault(buffer.dtype, []).append(buffer.data)
-        self._pairs = [(tensors, [torch.empty_like(tensor) for tensor in tensors]) for tensors in live.values()]
-
-    def keep(self) -> None:
-        for live, kept in self._pairs:
-            torch._foreach_copy_(kept, live)
-
-    def restore(self) -> None:
-        for live, kept in self._pairs:
-            torch._foreach_copy_(live, kept)

@@ -10,13 +10,18 @@ are sent in one message, over a *link*. A frozen parameter never changes, so it 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import cast
 
+import torch
 from torch import Tensor, nn
 
+from pipeline.models.replay.released import give_value
+from pipeline.models.replay.units import alias
 from pipeline.schedules.pipeline_spec import TieLink
-from pipeline.stage.weights import ParameterRef, new_leaf, parameter_refs
+from pipeline.stage.weights import parameter_refs
 
 
 @dataclass(frozen=True)
@@ -37,22 +42,23 @@ def links_of(ties: Iterable[Tie]) -> tuple[TieLink, ...]:
 
 @dataclass
 class BorrowedParameter:
-    """The local copy of a parameter that another worker owns, and its gradient since the last update."""
+    """The local copy of a parameter that another worker owns, and its gradient since the last update.
+
+    Attributes:
+        leaf: the modules' Parameter object.
+        value: the newest version that was received.
+    """
 
     name: str
     owner_name: str
-    homes: list[ParameterRef]
     leaf: nn.Parameter
+    value: Tensor
     gradient: Tensor | None = None
 
     def receive(self, value: Tensor) -> None:
         """Use the owner's new version from the next forward on; micro-batches in flight keep theirs."""
-        self.leaf = new_leaf(value, like=self.leaf)
-        self.install(self.leaf)
-
-    def install(self, leaf: nn.Parameter) -> None:
-        for module, name in self.homes:
-            module._parameters[name] = leaf
+        self.value = value.detach()
+        give_value(self.leaf, self.value)
 
     def take_gradient(self) -> Tensor:
         """Return and clear the accumulated gradient; an empty tensor if there is none."""
@@ -60,16 +66,48 @@ class BorrowedParameter:
         return self.leaf.new_empty(0) if gradient is None else gradient.to_dense()
 
 
-def borrow(modules: Iterable[tuple[str, nn.Module]], borrowed: Mapping[str, str]) -> list[BorrowedParameter]:
+def borrow(
+    modules: Iterable[tuple[str, nn.Module]], borrowed: Mapping[str, str], *, private: bool
+) -> list[BorrowedParameter]:
     """Return one `BorrowedParameter` per parameter of these (prefix, module) pairs that another worker owns.
 
     Args:
         borrowed: full name here -> the owner's name.
+        private: give the modules a new Parameter object, since workers that are threads may share the original.
     """
     loans: dict[str, BorrowedParameter] = {}
-    for name, home, parameter in parameter_refs(modules):
-        if name in borrowed:
-            loans.setdefault(borrowed[name], BorrowedParameter(name, borrowed[name], [], parameter)).homes.append(home)
-    for loan in loans.values():
-        loan.receive(loan.leaf.detach())  # a private leaf: workers that are threads may share the original
+    for name, (module, attribute), parameter in list(parameter_refs(modules)):
+        if name in borrowed and borrowed[name] not in loans:
+            leaf = cast(nn.Parameter, alias(parameter)) if private else parameter
+            loan = loans[borrowed[name]] = BorrowedParameter(name, borrowed[name], leaf, leaf.data)
+            loan.receive(leaf.data.clone() if leaf.requires_grad else leaf.data)
+        if name in borrowed and private:
+            module._parameters[attribute] = loans[borrowed[name]].leaf
     return list(loans.values())
+
+
+@contextmanager
+def without_hooks(parameters: Iterable[Tensor]) -> Iterator[None]:
+    """Keep the user's gradient hooks from seeing one worker's part of a tied gradient; see `run_hooks`."""
+    tables = (each for tensor in parameters for each in (tensor._backward_hooks, tensor._post_accumulate_grad_hooks))
+    kept = [(hooks, dict(hooks)) for hooks in tables if hooks]
+    for hooks, _ in kept:
+        hooks.clear()
+    try:
+        yield
+    finally:
+        for hooks, before in kept:
+            hooks.update(before)
+
+
+@torch.no_grad()
+def run_hooks(parameter: nn.Parameter, gradient: Tensor) -> Tensor | None:
+    """Return the whole gradient of a tied parameter after the user's hooks, which autograd would call in this order."""
+    for hook in list((parameter._backward_hooks or {}).values()):
+        changed = hook(gradient)
+        gradient = gradient if changed is None else changed
+    parameter.grad = gradient
+    for hook in list((parameter._post_accumulate_grad_hooks or {}).values()):
+        hook(parameter)
+    result, parameter.grad = parameter.grad, None
+    return result

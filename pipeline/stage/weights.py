@@ -11,24 +11,26 @@ forwards hold a *kept* version instead, which may be older than the newest; that
 There is one flat buffer per dtype. A frozen parameter (`requires_grad=False`) has no versions and stays in its module,
 unless its block's code may unfreeze it later.
 
-Each version has its own leaf tensors, and installing a version makes them the modules' parameters. Autograd keeps the
-leaves that a forward used, and detects writes to them. An update whose gradients are still arriving is applied to each
-leaf when a forward reaches it (`deferred_update.py`).
+The modules keep their Parameter objects, so hooks, closures and optimisers that refer to them stay valid. Installing a
+version points their `.data` at its buffer; a backward installs the version of its forward again. Each version also has
+private leaves over the same memory, by which the newest can be written while another is installed. An update whose
+gradients are still arriving is applied to each leaf when a forward reaches it (`deferred_update.py`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
-from functools import partial
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, replace
 from threading import Lock
 from types import MappingProxyType
 
 import torch
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
 from pipeline.errors import UserError
+from pipeline.models.tensor_access import views_of_others
 from pipeline.stage.deferred_update import DeferredUpdate, ForParameters
 
 ParameterRef = tuple[nn.Module, str]  # (module, attribute name) of a parameter
@@ -55,31 +57,11 @@ class Slot:
 class Version:
     """One version of all parameters: a buffer per dtype, a leaf per parameter, and a count of its holders."""
 
-    def __init__(self, flats: Mapping[torch.dtype, Tensor], slots: Sequence[Slot], like: Sequence[Tensor]) -> None:
+    def __init__(self, flats: Mapping[torch.dtype, Tensor], slots: Sequence[Slot]) -> None:
         self.flats = dict(flats)
-        self.leaves = [  # `.data` gives each a version counter of its own
-            new_leaf(slot.view(self.flats).data, like=other) for slot, other in zip(slots, like, strict=True)
-        ]
+        self.leaves = [nn.Parameter(slot.view(self.flats).data) for slot in slots]  # each counts its own writes
         self.addresses = [leaf.data_ptr() for leaf in self.leaves]
         self.holders = 0
-
-
-def new_leaf(value: Tensor, *, like: Tensor) -> nn.Parameter:
-    """Return a parameter over the memory of `value`, with the `requires_grad`, attributes and hooks of `like`."""
-    leaf = nn.Parameter(value)
-    vars(leaf).update(vars(like))
-    for hook in (like._backward_hooks or {}).values():
-        if getattr(hook, "func", None) is not _refuse_stale_reference:
-            leaf.register_hook(hook)  # type: ignore[no-untyped-call]
-    leaf.requires_grad_(like.requires_grad)
-    return leaf
-
-
-def _refuse_stale_reference(name: str, gradient: Tensor) -> None:
-    raise UserError(
-        f"the model uses {name} through a reference that it has kept (in a list, a closure or the like), which "
-        "training cannot update; read it from its module in every forward, or hold it in an nn.ParameterList"
-    )
 
 
 class Weights:
@@ -92,7 +74,9 @@ class Weights:
         unfreezable: full names of frozen parameters that get a slot anyway.
 
     Attributes:
+        parameters: the modules' Parameter object of each slot.
         slot_of: every name of a trained parameter -> the number of its slot.
+        views: slot -> the slot whose memory its parameter shares; its own part of the buffer is unused.
         versions: the number of versions allocated, which is the peak needed at one time.
         frozen: full name -> parameter, for those that are not trained.
         gradients: the gradient accumulated per slot since the last update, or None.
@@ -115,19 +99,23 @@ class Weights:
         self.frozen = {
             owners.get(name, name): parameter for name, _, parameter in found if id(parameter) not in trained
         }
-        originals = [getattr(module, name) for module, name in (slot.homes[0] for slot in self.slots)]
-        numbers = {id(parameter): number for number, parameter in enumerate(originals)}
+        self.parameters: list[nn.Parameter] = [
+            vars(module)["_parameters"][name] for module, name in (slot.homes[0] for slot in self.slots)
+        ]
+        numbers = {id(parameter): number for number, parameter in enumerate(self.parameters)}
         self.slot_of = {name: numbers[id(parameter)] for name, _, parameter in found if id(parameter) in trained}
         self.slot_of |= {slot.name: number for number, slot in enumerate(self.slots)}
         self.device = _device_of(modules)
         flats = {
             dtype: torch.zeros(size, dtype=dtype, device=self.device) for dtype, size in _sizes(self.slots).items()
         }
-        with torch.no_grad():
-            for slot, original in zip(self.slots, originals, strict=True):
-                slot.view(flats).copy_(original)
-        self._on_leaf: Callable[[int, nn.Parameter], object] | None = None
-        self._newest = Version(flats, self.slots, originals)
+        self.views = {numbers[id(view)]: numbers[id(base)] for view, base in views_of_others(self.parameters)}
+        self._places = [
+            replace(slot, offset=self.slots[self.views.get(n, n)].offset) for n, slot in enumerate(self.slots)
+        ]
+        self._newest = self._installed = Version(flats, self._places)
+        for parameter, leaf in zip(self.parameters, self._newest.leaves, strict=True):
+            parameter.grad, parameter.data = None, leaf.data.copy_(parameter.data)
         self._kept: Version | None = None
         self._pinned = False  # the modules keep their version even if a newer one appears
         self._installing = Lock()
@@ -137,30 +125,43 @@ class Weights:
         self.coming: Callable[[int], object] | None = None
         self.gradients: list[Tensor | None] = [None] * len(self.slots)
         self._empty = True  # whether all gradients are None
-        self._homes = [(home[0]._parameters, home[1], i) for i, slot in enumerate(self.slots) for home in slot.homes]
+        self._hooks: list[tuple[nn.Parameter, RemovableHandle]] = []
+
+    def on_gradient(self, slot: int, hook: Callable[[Tensor], None]) -> None:
+        """Call `hook(parameter)` whenever a backward has added to a slot's gradient, after the model's own hooks."""
+        parameter = self.parameters[slot]
+        trained = parameter.requires_grad
+        parameter.requires_grad_()  # autograd takes no hook on a frozen leaf
+        self._hooks.append((parameter, parameter.register_post_accumulate_grad_hook(hook)))  # type: ignore[no-untyped-call]
+        parameter.requires_grad_(trained)
+
+    def accept_changes(self) -> None:
+        """Take over what the model's owner has done to the parameters since the last step.
+
+        Raises:
+            UserError: a parameter has another shape or dtype.
+        """
+        for parameter in (*self.parameters, *self.frozen.values()):
+            parameter.grad = None  # of a backward of the owner's
+        self.reclaim()
+        for parameter, handle in self._hooks:
+            hooks = parameter._post_accumulate_grad_hooks
+            if len(hooks) > 1:
+                hooks[handle.id] = hooks.pop(handle.id)  # last again
+
+    def close(self) -> None:
+        """Leave the newest version in the modules, without the hooks of `on_gradient` and without gradients."""
+        while self._hooks:
+            self._hooks.pop()[1].remove()
+        for parameter in self.parameters:
+            parameter.grad = None
         self._install(self._newest)
-        for slot, original in zip(self.slots, originals, strict=True):
-            if original.requires_grad:  # it is freed now, unless the model has another reference to it
-                original.register_hook(partial(_refuse_stale_reference, slot.name))
-
-    def on_new_leaf(self, hook: Callable[[int, nn.Parameter], object]) -> None:
-        """Call `hook(index, leaf)` for every present and future leaf tensor."""
-        self._on_leaf = hook
-        for version in (self._newest, *self._free):
-            self._notify_new_leaves(version)
-
-    def _notify_new_leaves(self, version: Version) -> None:
-        if self._on_leaf is not None:
-            for index, leaf in enumerate(version.leaves):
-                trained = leaf.requires_grad
-                leaf.requires_grad_()  # autograd takes no hook on a frozen leaf
-                self._on_leaf(index, leaf)
-                leaf.requires_grad_(trained)
 
     def _install(self, version: Version) -> None:
-        leaves = version.leaves
-        for home, name, index in self._homes:
-            home[name] = leaves[index]
+        if version is not self._installed:
+            self._installed = version
+            for parameter, leaf in zip(self.parameters, version.leaves, strict=True):
+                parameter.data = leaf
 
     # --- the newest version
 
@@ -212,7 +213,6 @@ class Weights:
         """Release the kept version, if there is one, and give forwards the newest again."""
         kept, self._kept = self._kept, None
         if kept is not None:
-            _copy_requires_grad(kept, self._newest)
             self.release(kept)
 
     def release(self, version: Version) -> None:
@@ -226,46 +226,52 @@ class Weights:
         """Make the modules use `version` instead of the newest, for a forward or its recomputation."""
         with self._installing:
             self._pinned = True
-            if version is not self._newest:
-                self._install(version)
+            self._install(version)
         try:
             yield
         finally:
             with self._installing:
                 self._pinned = False
-                if version is not self._newest:
-                    self._install(self._newest)
+                self._install(self._newest)
 
-    def reclaim(self, version: Version) -> None:
-        """After a forward, move parameters that it has rebound (`weight.data = ...`) back into the buffer.
+    def stepping(self) -> AbstractContextManager[object]:
+        """Context for writing to `parameters`, whose graphs in flight use other versions and so stay valid."""
+        if self.versions == 1:
+            return nullcontext()
+        return torch.autograd._unsafe_preserve_version_counter(tuple(self.parameters))  # type: ignore[attr-defined]
+
+    def reclaim(self) -> None:
+        """Move parameters that the model's code has rebound (`weight.data = ...`) back into the installed buffer.
 
         Version copies and synchronisers work on the buffer, and would miss every later update of such a parameter.
 
         Raises:
             UserError: the parameter has another shape or dtype now.
         """
-        for slot, leaf, address in zip(self.slots, version.leaves, version.addresses, strict=True):
-            if leaf.data_ptr() == address:
-                continue
-            if (leaf.shape, leaf.dtype) != (slot.shape, slot.dtype):
-                raise UserError(
-                    f"a forward changed {slot.name} from {slot.dtype} {tuple(slot.shape)} to {leaf.dtype} "
-                    f"{tuple(leaf.shape)}; give it its final shape and dtype when the model is built"
-                )
-            leaf.data = slot.view(version.flats).data.copy_(leaf.data)
+        with self._installing:
+            for index, (parameter, address) in enumerate(zip(self.parameters, self._installed.addresses, strict=True)):
+                if parameter.data_ptr() == address:
+                    continue
+                slot = self.slots[index]
+                if (parameter.shape, parameter.dtype) != (slot.shape, slot.dtype):
+                    raise UserError(
+                        f"{slot.name} was changed from {slot.dtype} {tuple(slot.shape)} to {parameter.dtype} "
+                        f"{tuple(parameter.shape)}; give it its final shape and dtype when the model is built"
+                    )
+                parameter.data = self._installed.leaves[index].data.copy_(parameter.data)
 
-    def lend_gradients(self, version: Version) -> None:
-        """Before a backward through `version`, give its leaves the accumulated gradients to add to."""
+    def lend_gradients(self) -> None:
+        """Before a backward, give the parameters the accumulated gradients to add to."""
         if self._empty:
             return
-        for leaf, gradient in zip(version.leaves, self.gradients, strict=True):
-            leaf.grad = gradient
+        for parameter, gradient in zip(self.parameters, self.gradients, strict=True):
+            parameter.grad = gradient
 
-    def collect_gradients(self, version: Version) -> None:
-        """After a backward through `version`, take the accumulated gradients back from its leaves."""
+    def collect_gradients(self) -> None:
+        """After a backward, take the accumulated gradients back from the parameters."""
         gradients = self.gradients
-        for index, leaf in enumerate(version.leaves):
-            gradient, leaf.grad = leaf.grad, None
+        for index, parameter in enumerate(self.parameters):
+            gradient, parameter.grad = parameter.grad, None
             if gradient is not None and gradient.is_sparse:
                 gradient = gradient.to_dense()
             gradients[index] = gradient
@@ -296,7 +302,6 @@ class Weights:
         with torch.no_grad():
             for dtype, flat in version.flats.items():
                 flat.copy_(newest.flats[dtype])
-        _copy_requires_grad(newest, version)
         with self._installing:
             self._newest = version
             if not self._pinned:
@@ -308,9 +313,7 @@ class Weights:
             return self._free.pop()
         self.versions += 1
         flats = {dtype: torch.empty_like(flat) for dtype, flat in self._newest.flats.items()}
-        version = Version(flats, self.slots, self._newest.leaves)
-        self._notify_new_leaves(version)
-        return version
+        return Version(flats, self._places)
 
     def value(self, name: str) -> Tensor:
         """Return a view of a parameter's newest value, by its full name."""
@@ -319,12 +322,6 @@ class Weights:
         slot = self.slot_of[name]
         self.reach([slot])
         return self._newest.leaves[slot].detach()
-
-
-def _copy_requires_grad(source: Version, target: Version) -> None:
-    """Carry over which parameters the model has frozen or unfrozen in its forwards."""
-    for before, leaf in zip(source.leaves, target.leaves, strict=True):
-        leaf.requires_grad = before.requires_grad
 
 
 def _device_of(modules: Sequence[tuple[str, nn.Module]]) -> torch.device:

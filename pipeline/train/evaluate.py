@@ -20,6 +20,7 @@ from pipeline.train.partitioning import resolve_partition
 from pipeline.train.plan import Task, plan_run, with_launch_order
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.run_hooks import NO_HOOKS, RunHooks
+from pipeline.train.stage_check import check_stages
 from pipeline.train.trainer import Trainer
 from pipeline.transport import choose_transport, needs_launch_order
 
@@ -53,6 +54,7 @@ def _evaluate(settings: Settings, task: Task, world: World, hooks: RunHooks) -> 
     collectives.connect()
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
     check_same_data(task, collectives)
+    check_stages(plan, task, collectives)
     outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
     check_outputs_writable([output for output in outputs if output.name == "export"], rank=world.rank, host=world.host)
     hooks.before_build(collectives)

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, muted
+from pipeline.core.startup import startup_phase
 from pipeline.errors import UserError, attempt
-from pipeline.models.partition import choose_partition, needs_profile
+from pipeline.models.layered import LayeredModel
+from pipeline.models.partition import choose_partition, given_blocks, needs_profile, stage_ranges
 from pipeline.models.profile_file import Profile, profile_of, save_profile
 from pipeline.models.profiler import conditions_of, tied_size
+from pipeline.models.replay.cut import CutModel
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.train.checkpointing.resume import checkpoint_partition
@@ -23,6 +28,7 @@ from pipeline.train.profiling.profile_cache import ProfileCache
 
 logger = get_logger(__name__, rank_zero_only=True)
 
+MEASURING = "measuring the blocks, to balance the stages"
 BALANCED_BY = (  # settings
     *("partition", "profile", "bandwidth", "activation_compression"),
     *("pipeline", "microbatches", "accumulate", "recompute"),
@@ -50,9 +56,32 @@ def resolve_partition(
 def static_partition(settings: Settings, task: Task, world: World) -> tuple[int, ...] | None:
     """Return the blocks per stage if they can be chosen without measuring, else None."""
     rows, per_worker = world.rows_per_stage, settings.num_stages_per_worker
-    if needs_profile(task.model, settings.partition, rows, stages_per_worker=per_worker):
+    if isinstance(task.model, CutModel) and not task.model.recipe.plan.is_traced:
+        return (1,)
+    model = _counted_model(task.model, given_blocks(settings.partition))
+    if needs_profile(model, settings.partition, rows, stages_per_worker=per_worker):
         return None
-    return choose_partition(task.model, settings.partition, rows, stages_per_worker=per_worker)
+    return _converted(choose_partition(model, settings.partition, rows, stages_per_worker=per_worker), model, task)
+
+
+def _counted_model(model: LayeredModel, blocks: int | None) -> LayeredModel:
+    """Return the model whose blocks a partition counts: `model`, or the same with each level of layers as one block."""
+    if isinstance(model, CutModel) and blocks is not None and blocks != len(model.blocks):
+        coarse = model.with_whole_levels()
+        if coarse is not None and len(coarse.blocks) == blocks:
+            return coarse
+    return model
+
+
+def _converted(counts: Sequence[int], counted: LayeredModel, task: Task) -> tuple[int, ...]:
+    """Return a partition of the blocks of `counted` as one of the task's, with the same cuts."""
+    if len(counted.blocks) == len(task.model.blocks):
+        return tuple(counts)
+    names, starts = [f"{block.name}." for block in task.model.blocks], [0]
+    for start, _ in stage_ranges(counts)[1:]:
+        level = f"{counted.blocks[start].name}."
+        starts.append(next((index for index, name in enumerate(names) if name.startswith(level)), starts[-1] + 1))
+    return tuple(stop - start for start, stop in pairwise((*starts, len(names))))
 
 
 def balanced_partition(settings: Settings, task: Task, world: World, *, profile: ProfileCache) -> tuple[int, ...]:
@@ -62,21 +91,23 @@ def balanced_partition(settings: Settings, task: Task, world: World, *, profile:
     """
     if profile.path is not None and profile.read() is None:
         check_outputs_writable([Output("profile", profile.path, "whole file")], rank=world.rank, host=world.host)
-        save_profile(profile.path, profile_of([device_costs(settings, task, world.device, world.host)]))
+        with startup_phase(MEASURING):
+            save_profile(profile.path, profile_of([device_costs(settings, task, world.device, world.host)]))
     if (kept := _resumed_partition(settings, task, world)) is not None:
         logger.info("the partition is the checkpoint's")
         return kept
     measured = profile.read() or _quick_profile(settings, task, world)
-    costs = layout_costs(settings, world.placement, measured, tied_size(task.model))
+    costs = layout_costs(settings, world.placement, measured, tied_size(profile.model))
     counts = costs.balanced()
     logger.info(costs.table(counts))
-    return counts
+    return _converted(counts, profile.model, task)
 
 
 def _quick_profile(settings: Settings, task: Task, world: World) -> Profile:
     batch, autocast = microbatch_size(settings), AMP[settings.amp]
     conditions = conditions_of(task.model, batch=batch, device=world.device, autocast=autocast)
-    return Profile(conditions, quick_block_costs(settings, task, world.device))
+    with startup_phase(MEASURING):
+        return Profile(conditions, quick_block_costs(settings, task, world.device))
 
 
 def _resumed_partition(settings: Settings, task: Task, world: World) -> tuple[int, ...] | None:
@@ -86,8 +117,11 @@ def _resumed_partition(settings: Settings, task: Task, world: World) -> tuple[in
     if stored is None or isinstance(stored, UserError):  # resuming reports it
         return None
     (counts, before), now = stored, settings.to_values()
-    fits = len(counts) == world.num_stages * settings.num_stages_per_worker and sum(counts) == len(task.model.blocks)
-    return counts if fits and all(before.get(name) == now[name] for name in BALANCED_BY) else None
+    if len(counts) != world.num_stages * settings.num_stages_per_worker:
+        return None
+    model = _counted_model(task.model, sum(counts))
+    fits = sum(counts) == len(model.blocks) and all(before.get(name) == now[name] for name in BALANCED_BY)
+    return _converted(counts, model, task) if fits else None
 
 
 def _check_and_balance(

@@ -61,6 +61,7 @@ from pipeline.train.profiling.memory_check import check_memory, log_memory_estim
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.run_hooks import NO_HOOKS, RunHooks
 from pipeline.train.seeded_samples import with_seeded_samples
+from pipeline.train.stage_check import check_stages
 from pipeline.train.thread_launcher import run_threads
 from pipeline.train.trainer import Trainer
 from pipeline.train.user_optimizer import check_synchroniser
@@ -235,6 +236,7 @@ def _plan_and_check(settings: Settings, task: Task, collectives: Collectives) ->
     collectives.connect()
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))  # now the same on all ranks
     check_same_data(task, collectives)
+    check_stages(plan, task, collectives)
     if not collectives.joined_late:  # else the job has checked them already
         outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
         check_outputs_writable(outputs, rank=world.rank, host=world.host)
@@ -253,6 +255,7 @@ def dry_run(settings: Settings, task: Task, world: World, *, elastic: bool) -> N
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
     logger.info(describe_run(plan, world))
     _log_muon(settings, task)
+    check_stages(plan, task, None)
     log_memory_estimate(plan, task, world, profile=profile, elsewhere=elsewhere)
 
 

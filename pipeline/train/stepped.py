@@ -8,7 +8,7 @@ Each pass over a data set is one segment. Its length is known only when it begin
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from time import perf_counter
@@ -147,14 +147,31 @@ class SteppedTrainer(Trainer):
     ) -> None:
         endless = StepSchedule(batches_per_epoch=ENDLESS, epochs=1, validate_every=0)
         plan = replace(plan, step_schedule=endless, shape=replace(plan.shape, batches_per_epoch=None))
+        self.least_samples = task.least_samples  # while the model is still whole
         super().__init__(plan, task, collectives, transport, slowdowns)
         self.steps, self.position = 0, START_OF_DATA
-        self.least_samples = task.least_samples
         self._steps_before_pass, self._is_in_pass = 0, False
         self._next_microbatch = 0
         self._is_averaged = True  # whether static replicas have the same running statistics
         self._checked_lengths = {plan.microbatches}
+
+    def _build(self, slowdowns: Slowdowns) -> None:
+        super()._build(slowdowns)
+        self._slowdowns = slowdowns
         self.hooks.rate_at = lambda microbatch: self.lr_scheduler(self.steps)
+
+    def rebuild(self, make_task: Callable[[], Task]) -> None:
+        """Build the stage of static replicas again, between two steps, for a model with other trained parameters."""
+        before = self.stage
+        for loan in before.borrowed:
+            loan.receive(loan.value)
+        before.close()
+        self.replicas.close()
+        self.progress.close()
+        self.task = make_task()
+        self._build(self._slowdowns)
+        self.stage.updates, self.stage.skipped_updates = before.updates, before.skipped_updates
+        self.stage.scaler.scale, self.stage.scaler.good_steps = before.scaler.scale, before.scaler.good_steps
 
     def _plan_segments(self) -> tuple[Segments, TrainSampler]:
         segments, sampler = super()._plan_segments()
@@ -237,7 +254,9 @@ class SteppedTrainer(Trainer):
         self.replicas.share_buffers()  # as late as in DDP, so that the caller has seen this replica's own
         weights = self._from_stage(0, weights)
         numbers = self._supply_step(inputs, weights)
-        self.executor.run(schedules.program(self.plan.schedule, self._spec, self.world.stage, numbers))
+        self.executor.share_tied_weight(numbers.start)  # only now, since the caller may have changed them
+        spec = replace(self._spec, ties_sent_before=True)
+        self.executor.run(schedules.program(self.plan.schedule, spec, self.world.stage, numbers))
         means = self._step_means()
         self.steps, self._is_averaged = self.steps + 1, False
         self.samples += sum(len(each) for each in weights)
@@ -297,6 +316,7 @@ class SteppedTrainer(Trainer):
         if isinstance(self.collectives, ElasticCollectives):
             live = tuple(self.collectives.elastic_group.live_pipelines())
         self.task = replace(self.task, val=data)
+        self.executor.share_tied_weight(self._next_microbatch)
         sums = self._validate(pipelines=len(live), pipeline=live.index(self.world.pipeline))
         return self.task.criterion.means(self.collectives.sum_over_all(sums or {}))
 

@@ -28,7 +28,7 @@ from pipeline.data.epochs import DataPosition, Segments
 from pipeline.data.loader import InputSupply, MicrobatchFeed, MicrobatchSampler, Samples, TargetSupply
 from pipeline.data.loader_tuning import LoadingMonitor
 from pipeline.data.sampler import TrainSampler, ValidationSampler
-from pipeline.errors import CoordinatorLost, TooFewReplicas
+from pipeline.errors import CoordinatorLost, TooFewReplicas, UserError
 from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.hetero.straggler import Straggler, make_straggler, slowed
@@ -44,6 +44,7 @@ from pipeline.stage.cuda_timer import CudaTimer, make_cuda_timer
 from pipeline.stage.executor import Executor, Hooks, look_ahead_for
 from pipeline.stage.run_ahead import run_ahead_limit
 from pipeline.stage.stage import Stage, StageOptions
+from pipeline.sync.registry import SERVED
 from pipeline.train.build_replicas import make_sync_components, plan_segments
 from pipeline.train.checkpointing.divergence import DivergenceCheck
 from pipeline.train.checkpointing.manager import CheckpointManager
@@ -94,6 +95,10 @@ class Trainer:
         self._bytes_logged: Mapping[str, float] = {}  # sent to other replicas, up to the last sync point
         self._intervals: list[tuple[float, float]] = []  # start and end of each segment
         self._segment_start = 0.0
+        actions = TRACED_ACTIONS if self.settings.trace else 0
+        self.recorder = Recorder(
+            pipeline=self.world.pipeline, stage=self.world.stage, steps=self.settings.trace_steps, actions=actions
+        )
         self._build(slowdowns)
         if self.world.control is not None:
             self.world.control.add_status_provider(self.status)
@@ -339,10 +344,6 @@ class Trainer:
 
     def _build(self, slowdowns: Slowdowns) -> None:
         plan, task, collectives, world = self.plan, self.task, self.collectives, self.world
-        actions = TRACED_ACTIONS if self.settings.trace else 0
-        self.recorder = Recorder(
-            pipeline=world.pipeline, stage=world.stage, steps=self.settings.trace_steps, actions=actions
-        )
         self.stage = self._make_stage()
         world.barrier("building the stages")
         self.stage.name_of = lambda microbatch: self.assignment.name(microbatch)
@@ -427,6 +428,12 @@ class Trainer:
             options=options,
         )
         check_splittable(stage.user_optimizer, workers=spec.workers)
+        if stage.weights.views and settings.synchroniser in SERVED:
+            view, base = (stage.weights.slots[slot].name for slot in next(iter(stage.weights.views.items())))
+            raise UserError(
+                f"{base} and {view} are two Parameters over the same memory, which the servers of --sync "
+                f"{settings.synchroniser} would train apart; choose another synchroniser"
+            )
         return stage
 
     def _make_lr_scheduler(self) -> LRScheduler | UserLRScheduler:

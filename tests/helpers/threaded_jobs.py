@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
 import torch
 
+from pipeline.api.task import make_task
 from pipeline.cluster.rank_info import RankInfo
 from pipeline.cluster.rendezvous import LauncherConnection
 from pipeline.cluster.world import World
@@ -68,3 +70,9 @@ def train_in_threads(settings: Settings, task: Task, *, pipelines: int, stages: 
         launcher = FakeLauncher({"coordinator": serving.address, SERVER: server_transport.address})
         train(settings, task, World(rank_info, layout, timeout_s=WAIT_S, control=cast(LauncherConnection, launcher)))
     server_transport.close()
+
+
+def task_for_threads(model, data, settings, **arguments):
+    """Return the task of `fit` for `train_in_threads`, on any number of stages."""
+    world = SimpleNamespace(num_stages=2, device=torch.device("cpu"), identity=SimpleNamespace(threads=True))
+    return make_task(model, data, settings, world, **arguments)

@@ -2,61 +2,68 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterable, Iterator, MutableMapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import cache, cached_property
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from pipeline.core.startup import report_progress
 from pipeline.models.boundary import Tensors
+from pipeline.models.forward_code import may_unfreeze_others
+from pipeline.models.modes import enter_training_mode, saved_modes
 from pipeline.models.replay.batch import BatchFormat, Loss
+from pipeline.models.replay.intercept import Compute, UnitSeeds
 from pipeline.models.replay.meta import Stored
-from pipeline.models.replay.plan import Plan
-from pipeline.models.replay.run import Run
-from pipeline.models.replay.shell import Shell
-from pipeline.models.replay.units import Memo, alias, copy_modules
+from pipeline.models.replay.plan import EXTRA_STATE, Plan
+from pipeline.models.replay.released import Released, give_value, release
+from pipeline.models.replay.run import Run, outputs_of, run_trial, run_whole
+from pipeline.models.replay.shell import ModuleTree, Shell
+from pipeline.models.replay.trial import CPU, Conditions, trial_of, without_collectives
+from pipeline.models.replay.units import copy_modules
+from pipeline.models.snapshot import Reachable, Snapshot
 
 
+@dataclass(eq=False, kw_only=True)
 class Recipe:
-    """Everything needed to build and run the blocks of one model; all blocks and their copies share it.
+    """Everything needed to build and run the blocks of one model; all its blocks share it.
 
     Attributes:
-        template: a private copy of the module tree, whose parameters share their memory with the user's.
-
-    Args:
-        stored: the values of the parameters for which the template has only stand-ins.
+        template: the user's own module, or a private copy whose parameters share their memory with that.
+        in_place: whether stages train `template` itself. Otherwise each instance is a copy of it.
+        stored: the initial values of parameters, which are read when their block is built for training.
+        example: the flat batch that was traced, under `conditions`.
+        checks: whether the stages are to be compared with the whole model before they train.
+        cleanup: undoes what the stages have done to the modules, other than training them.
     """
 
-    def __init__(
-        self,
-        template: nn.Module,
-        plan: Plan,
-        batches: BatchFormat,
-        loss: Loss,
-        stored: Stored | None = None,
-    ) -> None:
-        self.template, self.plan, self.batches, self.loss = template, plan, batches, loss
-        self._readers = {
-            id(each): stored[name] for name, each in template.named_parameters() if stored and name in stored
-        }
-        self._paths: dict[int, list[str]] = {}
-        for path, module in template.named_modules(remove_duplicate=False):
-            self._paths.setdefault(id(module), []).append(path)
-        self._inspected: Memo = {}
-        self._instance: ContextVar[Memo | None] = ContextVar("instance", default=None)
+    template: nn.Module
+    in_place: bool
+    plan: Plan
+    batches: BatchFormat
+    loss: Loss
+    stored: Stored
+    example: Tensors
+    conditions: Conditions
+    checks: bool
+    cleanup: ExitStack = field(default_factory=ExitStack)
+    _instance: ContextVar[Instance | None] = field(default_factory=lambda: ContextVar("instance", default=None))
 
     def __deepcopy__(self, memo: Any) -> Recipe:
         return self
 
+    def module(self) -> nn.Module:
+        """Return the module for a new instance or a trial."""
+        return self.template if self.in_place else copy_modules(self.template)
+
     @contextmanager
     def instance(self, seed: int = 0) -> Iterator[None]:
-        """Context in which built blocks share tied tensors with each other, and no tensor object with other blocks.
-
-        Stored weights are read only in it; blocks that are built to be inspected keep the stand-ins.
-        """
-        token = self._instance.set({})
+        """Context in which the blocks that are built belong to one module tree, and get their stored weights."""
+        token = self._instance.set(Instance(self, self.module()))
         try:
             yield
         finally:
@@ -64,33 +71,159 @@ class Recipe:
 
     def build(self, index: int) -> ReplayBlock:
         """Build a block whose state has the names that it has in the model."""
-        block, contents = ReplayBlock(self, index), self.plan.contents[index]
-        memo = self._instance.get()
-        memo, weight = (self._inspected, alias) if memo is None else (memo, self._initial_value)
+        instance = self._instance.get()
+        if instance is None:
+            return ReplayBlock(self._inspected, index)
+        instance.read_weights(index)
+        return ReplayBlock(instance, index)
+
+    @cached_property
+    def _inspected(self) -> Instance:
+        return Instance(self, self.module())
+
+    @cached_property
+    def least_samples(self) -> int:
+        """1 if the model trains on a single sample, else 2. Read it before a stage is built in place."""
+        with suppress(Exception), trial_of(self.module(), self.loss, self.conditions) as trial:
+            batch = self.batches.unflatten(trial.on_device(self.batches.sample(1)))
+            with without_collectives(self.plan.is_traced):
+                run_trial(trial, self.loss, batch)
+            return 1
+        return 2
+
+    @contextmanager
+    def scratch(self, device: torch.device) -> Iterator[Iterator[nn.Module]]:
+        """Lend out the blocks one by one in a trial; see `LayeredModel.scratch`."""
+        conditions = Conditions(device)
+        with trial_of(self.module(), self.loss, conditions) as trial, without_collectives(self.plan.is_traced):
+            instance, probe = Instance(self, trial.model, device), trial.probe
+            holders = probe.reachable.holders
+            changing = {name: holders[name] for name, _ in self.plan.changed.values() if name in holders}
+            instance.before_forward = Snapshot(changing).restore  # each block must see the same forward
+
+            def blocks() -> Generator[nn.Module, None, None]:
+                for index in range(len(self.plan.starts)):
+                    block = ReplayBlock(instance, index)
+                    probe.unload()
+                    probe.load((*block.parameters(), *block.buffers()))
+                    yield block
+                    report_progress()
+
+            with closing(blocks()) as found:
+                yield found
+
+
+class Instance(ModuleTree):
+    """A module tree on which blocks are built: those of one worker, or all of them."""
+
+    def __init__(self, recipe: Recipe, model: nn.Module, device: torch.device | None = None) -> None:
+        super().__init__(model, recipe.plan)
+        self.recipe, self.device = recipe, device
+        self.before_forward: Callable[[], object] = lambda: None
+        self._built: set[int] = set()
+        self._restore_modes: Callable[[], None] | None = None  # set in evaluation mode
+
+    def read_weights(self, block: int) -> None:
+        """Give the parameters of a block their stored values, unless another block has them already."""
+        new = self.identities([block]) - self.identities(self._built) if self.recipe.stored else set()
+        for name, read in self.recipe.stored.items():
+            home = self.homes.get(name)
+            if home is not None and not home.is_buffer and home.identity in new:
+                new.remove(home.identity)
+                give_value(home.tensor, read().to(home.tensor.dtype, copy=True))
+        self._built.add(block)
+        report_progress()
+
+    def place(self, device: torch.device, stages: Sequence[int]) -> None:
+        """Release the state of the blocks that were not built, and move what every stage uses to `device`.
+
+        That is the buffers outside the state dict, and whatever the model or the loss keeps on another GPU.
+
+        Args:
+            stages: the stage of each block.
+        """
+        self.device, done = device, self.identities(self._built)
+        vars(self.recipe).pop("_inspected", None)
+        self.recipe.stored = {} if self.recipe.in_place else self.recipe.stored  # the model has them now
+        for block in sorted(set(range(len(stages))) - self._built):
+            for name in self.names(block):
+                home = self.homes.get(name)
+                if home is not None and home.tensor is not None and home.identity not in done:
+                    done.add(home.identity)
+                    release(home.tensor, f"{name} is on stage {stages[block]}")
+        own = {name for block in self._built for name in self.names(block)}
+        counters = {name: id(self.model.get_buffer(name)) for name in self.plan.counters}
+        for name in (name for name, key in counters.items() if key not in {counters.get(each) for each in own}):
+            release(self.model.get_buffer(name), f"{name} is on another stage")
+        state = {home.identity for home in self.homes.values()}
+        buffers = set(map(id, self.model.buffers()))
+        for key, (_, tensor) in Reachable(self.model, {"loss": self.recipe.loss}).tensors.items():
+            is_misplaced = key not in state and not tensor.is_meta and tensor.device != device and tensor.is_leaf
+            if is_misplaced and (tensor.is_cuda or key in buffers):
+                self.recipe.cleanup.callback(_move, tensor, tensor.device) if key not in buffers else None
+                _move(tensor, device)
+
+    @cached_property
+    def may_unfreeze(self) -> bool:
+        """Whether the code outside the units may unfreeze parameters."""
+        inside = {part for unit in self.interceptor.units.values() for part in unit.parts}
+        return may_unfreeze_others(module for module in self.model.modules() if module not in inside)
+
+    @cached_property
+    def outer_extra_state(self) -> dict[str, nn.Module]:
+        """Full name -> module, of the extra state outside the units: all stages need it, the last stores it."""
+        homes = (name.rpartition(".") for name in self.plan.contents[-1].tensors)
+        return {"".join(home): self.model.get_submodule(home[0]) for home in homes if home[2] == EXTRA_STATE}
+
+    def set_mode(self, training: bool) -> None:
+        """Switch the whole model to evaluation mode, or back to the modes that it had before."""
+        if not training and self._restore_modes is None:
+            self._restore_modes = saved_modes(self.model)
+            self.model.eval()
+        elif training and self._restore_modes is not None:
+            restore, self._restore_modes = self._restore_modes, None
+            enter_training_mode(self.model)
+            restore()
+
+
+def _move(tensor: Tensor, device: torch.device) -> None:
+    tensor.data = tensor.data.to(device)
+
+
+class ReplayBlock(nn.Module):
+    """One block of a cut model: a tree of plain containers around the model's own units, and views of further state.
+
+    Its own attributes all start with `_replay`, so that they cannot collide with the model's submodules.
+    """
+
+    def __init__(self, instance: Instance, index: int) -> None:
+        super().__init__()
+        self._replay_instance, self._replay_index = instance, index
+        self._replay_segment: Segment | None = None  # for running this block by itself
+        self.gradient_checkpointing = instance.plan.recomputes  # as `forward_code.may_recompute` looks for it
+        model, contents = instance.model, instance.plan.contents[index]
         for path in contents.units:
-            original = self.template.get_submodule(path)
-            unit = copy_modules(original, weight, memo)
-            for other in self._paths[id(original)]:
+            for other in instance.paths[id(model.get_submodule(path))]:
                 parent, _, name = other.rpartition(".")
-                if not self._is_inside_a_unit(parent):
-                    _node(block, parent).add_module(name, unit)
+                _node(self, parent)._modules[name] = model.get_submodule(path)
         for name in contents.tensors:
-            path, _, attribute = name.rpartition(".")
-            holder, original = _node(block, path), getattr(self.template.get_submodule(path), attribute)
-            if attribute not in holder._parameters and attribute not in holder._buffers:
-                tensor = memo[id(original)] = memo[id(original)] if id(original) in memo else weight(original)
-                if isinstance(tensor, nn.Parameter):
-                    holder._parameters[attribute] = tensor
-                else:
-                    holder._buffers[attribute] = tensor
-        return block
+            path, _, key = name.rpartition(".")
+            _show(_node(self, path), model.get_submodule(path), key)
 
-    def _initial_value(self, tensor: Tensor) -> Tensor:
-        read = self._readers.get(id(tensor))
-        return alias(tensor, None if read is None else read().to(tensor.dtype, copy=True))
+    def forward(self, *tensors: Tensor) -> Tensors:
+        if self._replay_segment is None:
+            self._replay_segment = fused([self])
+        assert self._replay_segment is not None
+        return self._replay_segment(tensors)
 
-    def _is_inside_a_unit(self, path: str) -> bool:
-        return any(f"{path}.".startswith(f"{unit}.") for unit in self.plan.units)
+    def train(self, mode: bool = True) -> ReplayBlock:
+        self.training = mode
+        self._replay_instance.set_mode(mode)
+        return self
+
+    def _apply(self, *args: Any, **kwargs: Any) -> Any:
+        self._replay_segment = None  # it is bound to a device
+        return super()._apply(*args, **kwargs)  # type: ignore[no-untyped-call]
 
 
 def _node(root: nn.Module, path: str) -> nn.Module:
@@ -102,65 +235,113 @@ def _node(root: nn.Module, path: str) -> nn.Module:
     return root
 
 
-class ReplayBlock(nn.Module):
-    """One block of a cut model: a tree of plain containers around the state that it uses.
+def _show(node: nn.Module, module: nn.Module, key: str) -> None:
+    """Make a parameter, a buffer or the extra state of `module` part of the container that stands for it."""
+    if node is module:
+        return
+    if key == EXTRA_STATE:
+        vars(node)["_replay_source"] = module
+        container: type = type(node)
+        node.__class__ = _with_extra_state(container)
+        return
+    kind = "_parameters" if key in module._parameters else "_buffers"
+    if not isinstance(vars(node)[kind], _Subset):
+        vars(node)[kind] = _Subset(getattr(module, kind))
+    vars(node)[kind].shown[key] = None
 
-    Its own attributes all start with `_replay`, so that they cannot collide with the model's submodules.
-    """
 
-    def __init__(self, recipe: Recipe, index: int) -> None:
-        super().__init__()
-        self._replay_recipe, self._replay_index = recipe, index
-        self._replay_mode_changes = 0
-        self._replay_segment: Segment | None = None  # for running this block by itself
-        self.gradient_checkpointing = recipe.plan.recomputes  # as `forward_code.may_recompute` looks for it
+@cache
+def _with_extra_state(kind: type) -> Any:
+    members = {
+        "get_extra_state": lambda self: self._replay_source.get_extra_state(),
+        "set_extra_state": lambda self, state: self._replay_source.set_extra_state(state),
+    }
+    return type(kind.__name__, (kind,), members)
 
-    def forward(self, *tensors: Tensor) -> Tensors:
-        if self._replay_segment is None:
-            self._replay_segment = Segment([self])
-        return self._replay_segment(tensors)
 
-    def train(self, mode: bool = True) -> ReplayBlock:
-        self._replay_mode_changes += 1
-        return super().train(mode)
+class _Subset(MutableMapping[str, Any]):
+    """A live view of some of a module's parameters or buffers."""
 
-    def _apply(self, *args: Any, **kwargs: Any) -> Any:
-        self._replay_segment = None  # it is bound to a device
-        return super()._apply(*args, **kwargs)  # type: ignore[no-untyped-call]
+    def __init__(self, table: Any) -> None:
+        self._table, self.shown = table, dict[str, None]()
 
-    def __getstate__(self) -> dict[str, Any]:
-        return {**super().__getstate__(), "_replay_segment": None}  # type: ignore[no-untyped-call]
+    def __getitem__(self, key: str) -> Any:
+        if key not in self.shown:
+            raise KeyError(key)
+        return self._table[key]
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        self._table[key], self.shown[key] = value, None
+
+    def __delitem__(self, key: str) -> None:
+        del self.shown[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return (key for key in self.shown if key in self._table)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
 
 
 class Segment:
-    """Runs consecutive blocks in one forward of the model. `wrap` compiles a unit."""
+    """Runs consecutive blocks in one forward of the model; if that is all of them, nothing is replayed.
+
+    Args:
+        compute: runs the calls of the units that are computed here.
+    """
 
     def __init__(
-        self, blocks: Sequence[ReplayBlock], wrap: Callable[[nn.Module], Callable[..., Any]] | None = None
+        self, instance: Instance, blocks: range, device: torch.device, compute: Compute = lambda unit, call: call()
     ) -> None:
-        self._blocks, self._recipe = blocks, blocks[0]._replay_recipe
-        self._first, self._stop = blocks[0]._replay_index, blocks[-1]._replay_index + 1
-        self._mode_changes = -1
-        plan, units, holders = self._recipe.plan, dict[str, nn.Module](), dict[str, nn.Module]()
-        for block in reversed(blocks):
-            contents = plan.contents[block._replay_index]
-            units |= {path: block.get_submodule(path) for path in contents.units}
-            holders |= {name: block.get_submodule(name.rpartition(".")[0]) for name in contents.tensors}
-        state = [*blocks[0].parameters(), *blocks[0].buffers()]
-        device = state[0].device if state else torch.device("cpu")
-        self._shell = Shell(self._recipe.template, plan, units, holders, device=device, wrap=wrap)
+        self.instance, self._blocks, self._compute = instance, blocks, compute
+        self._shell = None if len(blocks) == len(instance.plan.starts) else Shell(instance, blocks, device, compute)
 
-    def __call__(self, inputs: Tensors, on_block: Callable[[int], object] | None = None) -> Tensors:
+    def __call__(self, inputs: Tensors, seeds: UnitSeeds | None = None) -> Tensors:
         """Return the next stage's inputs, or the loss and the metrics; see `Run`."""
-        mode_changes = sum(block._replay_mode_changes for block in self._blocks)
-        if mode_changes != self._mode_changes:  # the model's own `train` may keep some modules in eval mode
-            self._mode_changes = mode_changes
-            self._shell.model.train(self._blocks[0].training)
-        recipe = self._recipe
-        return Run(self._shell, recipe.plan, self._first, self._stop, on_block)(recipe.batches, recipe.loss, inputs)
+        instance, recipe = self.instance, self.instance.recipe
+        instance.before_forward()
+        if self._shell is None:
+            batch = recipe.batches.unflatten(inputs)
+            return outputs_of(run_whole(instance, recipe.loss, batch, seeds, self._compute), instance.plan)
+        run = Run(self._shell, instance.plan, self._blocks, seeds)
+        return run(recipe.batches, recipe.loss, inputs)
+
+    def in_backward(self, seeds: UnitSeeds) -> AbstractContextManager[None]:
+        """Context for the backward of a forward that was given these seeds."""
+        return self.instance.interceptor.handling(seeds.repeat)
+
+    def reachable(self) -> Reachable:
+        """Return the state of the modules whose code runs here, which is all but the units of other stages."""
+        held = {path for block in self._blocks for path in self.instance.plan.contents[block].units}
+        others = [unit.module for path, unit in self.instance.interceptor.units.items() if path not in held]
+        return Reachable(self.instance.model, functions=False, skip=others)
 
 
 def fused(blocks: Sequence[nn.Module], wrap: Callable[[nn.Module], Callable[..., Any]] | None = None) -> Segment | None:
-    """Return the segment of a stage's blocks, which replays earlier stages only once; None for ordinary blocks."""
+    """Return the segment of a stage's blocks; None for ordinary blocks. `wrap` compiles a unit."""
     replayed = [block for block in blocks if isinstance(block, ReplayBlock)]
-    return Segment(replayed, wrap) if replayed else None
+    if not replayed:
+        return None
+    instance, indices = replayed[0]._replay_instance, range(replayed[0]._replay_index, replayed[-1]._replay_index + 1)
+    for path in (path for index in indices for path in instance.plan.contents[index].units) if wrap else ():
+        unit = instance.interceptor.units[path]
+        unit.call = wrap(unit.module)  # type: ignore[misc]
+    state = (
+        each.device for each in (*replayed[0].parameters(), *replayed[0].buffers()) if not isinstance(each, Released)
+    )
+    return Segment(instance, indices, instance.device or next(state, CPU))
+
+
+def instance_of(blocks: Iterable[nn.Module]) -> Instance | None:
+    """Return the instance that a stage's blocks belong to; None for ordinary blocks."""
+    return next((block._replay_instance for block in blocks if isinstance(block, ReplayBlock)), None)
+
+
+def layers_of(prefix: str, block: nn.Module) -> list[tuple[str, nn.Module]]:
+    """Return (prefix, module) of the units in a block of a cut model, and any other block as it is."""
+    if not isinstance(block, ReplayBlock):
+        return [(prefix, block)]
+    instance = block._replay_instance
+    return [
+        (f"{path}.", instance.model.get_submodule(path)) for path in instance.plan.contents[block._replay_index].units
+    ]

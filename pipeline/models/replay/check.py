@@ -1,121 +1,241 @@
-"""Compare the loss and the gradients of a cut model with those of the whole one, on the example."""
+"""Compare a model in stages with the whole one, on the example, before it trains.
+
+Both run two training forwards in a row, and one in evaluation mode, with the same dropout masks. The losses and the
+results of all units must agree. No backward runs, since that would need all activations at once. Instead the paths
+from the loss to each parameter are counted in the two autograd graphs: with equal values, a gradient can differ only
+if a path is lost or added.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import random
+import zlib
+from collections import Counter
+from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import pairwise
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
-from pipeline.errors import UserError
-from pipeline.models.boundary import Tensors, is_differentiable, writable
+from pipeline.core.host_data import is_host_data
+from pipeline.errors import UserError, attempt
+from pipeline.models.boundary import Tensors
 from pipeline.models.global_rng import seeded
-from pipeline.models.replay.batch import loss_and_metrics
-from pipeline.models.replay.blocks import Recipe
-from pipeline.models.replay.units import alias, copy_modules
+from pipeline.models.layered import block_seed
+from pipeline.models.replay.blocks import Instance, Recipe, Segment
+from pipeline.models.replay.intercept import Unit, UnitSeeds
+from pipeline.models.replay.trial import Trial, explained, trial_of, without_collectives
+from pipeline.models.replay.units import COPY_REMEDY
+from pipeline.models.snapshot import Reachable, Snapshot
+from pipeline.models.tensor_access import tensors_in
 
-TOLERANCE, HALF_TOLERANCE = 1e-4, 5e-2  # relative to a tensor's largest magnitude
-NOISE = 1e-3  # of the largest gradient of all: smaller ones, such as those that should be 0, are compared to this
-FOLD = 16381  # values compared per gradient; a prime, so that a row, which may sum to 0, is spread over them
+TOLERANCE, TF32_TOLERANCE, HALF_TOLERANCE = 1e-4, 1e-2, 5e-2  # of a value's norm
+NOISE = 10  # times the difference between two runs of the whole model is tolerated too, up to HALF_TOLERANCE
+FOLD = 251  # values compared per result; a prime, so that a row, which may sum to 0, is spread over them
+PRIME = 2**61 - 1  # paths are counted modulo this
+REMEDY = (
+    "let its layers pass values only as arguments and results, and draw random numbers with torch; or give a "
+    "--partition that keeps these layers together, or the model as a list of blocks"
+)
 
-Gradients = dict[str, Tensor]
+
+class Outcome(NamedTuple):
+    """What one forward has computed: (a description, folded values) in order, and the paths to each parameter."""
+
+    values: list[tuple[str, Tensor]]
+    paths: dict[str, int]
 
 
-def check_cut(recipe: Recipe) -> None:
-    """Run the model whole, and with every block as a stage, in both modes and with the same dropout masks.
+def check_cut(recipe: Recipe, starts: Sequence[int], *, original: nn.Module | None = None) -> str:
+    """Run the model whole, and in stages that begin with the blocks `starts`.
 
-    Both run on copies, so weights, buffers and the random generators stay as they are.
+    Args:
+        original: the module that the recipe's is a copy of; it is the reference.
+
+    Returns:
+        Why the stages fail in evaluation mode, or "".
 
     Raises:
-        UserError: the results differ.
+        UserError: they fail in training mode.
     """
-    model = recipe.template
-    half = any(parameter.element_size() < 4 for parameter in model.parameters())
-    tolerance = HALF_TOLERANCE if half else TOLERANCE
-    for training in (True, False):
-        with torch.set_grad_enabled(training):
-            loss, gradients = _whole(recipe, training)
-            cut_loss, cut_gradients = _in_blocks(recipe, training)
-        if not torch.allclose(cut_loss, loss, rtol=tolerance, atol=0.0, equal_nan=True):
-            mode = "training" if training else "evaluation"
-            raise _mismatch(model, f"its {mode} loss is {float(cut_loss):.6g} instead of {float(loss):.6g}")
-        largest = max((_magnitude(each) for each in gradients.values()), default=0.0)
-        for name in sorted(gradients.keys() | cut_gradients.keys()):
-            expected, found = gradients.get(name, torch.zeros(())), cut_gradients.get(name, torch.zeros(()))
-            limit = tolerance * max(_magnitude(expected), NOISE * largest)
-            if not torch.isclose(found.float(), expected.float(), rtol=0.0, atol=limit, equal_nan=True).all():
-                raise _mismatch(model, f"the gradient of {name} differs")
+    compare = partial(_compare, recipe, starts, original)
+    compare(training=True)
+    if recipe.plan.evaluation_error != "":
+        return recipe.plan.evaluation_error or ""
+    problem = attempt(lambda: compare(training=False))
+    return str(problem) if isinstance(problem, UserError) else ""
 
 
-def _whole(recipe: Recipe, training: bool) -> tuple[Tensor, Gradients]:
-    model = copy_modules(recipe.template, alias).train(training)
-    gradients = _collect_gradients([model], recipe.template)
-    with seeded(0):
-        loss, _ = loss_and_metrics(recipe.loss(model, recipe.batches.unflatten(_example(recipe))))
-        if loss.requires_grad:
-            loss.backward()  # type: ignore[no-untyped-call]
-    return loss.detach(), gradients
+def _compare(recipe: Recipe, starts: Sequence[int], original: nn.Module | None, *, training: bool) -> None:
+    name, mode = type(recipe.template).__name__, "training" if training else "evaluation"
+
+    def run(model: nn.Module, starts: Sequence[int]) -> list[Outcome]:
+        what = "in stages" if len(starts) > 1 else "in a trial forward"
+        with explained(f"{name} cannot be cut: {what} it fails in {mode} mode", REMEDY):
+            return _run(recipe, model, starts, training=training)
+
+    reference = recipe.module() if original is None else original
+    expected, found = run(reference, [0]), run(recipe.module(), starts)
+    tolerance = _tolerance(recipe)
+    if _difference(expected, found, tolerance, mode) is None:
+        return
+    noise = max(_errors(expected, run(reference, [0])), default=0.0)
+    tolerance = min(max(tolerance, NOISE * noise), max(tolerance, HALF_TOLERANCE))
+    if (what := _difference(expected, found, tolerance, mode)) is None:
+        return
+    if not noise <= tolerance:
+        raise UserError(
+            f"{name} gives other results each time it runs with the same seed, so its stages cannot be checked; draw "
+            "random numbers with torch, or give check=False"
+        )
+    if original is not None and (of_copy := _difference(expected, run(recipe.module(), [0]), tolerance, mode)):
+        raise UserError(f"a hook or closure of {name} does not follow it into a copy, where {of_copy}; {COPY_REMEDY}")
+    changed = sorted({**recipe.plan.changed, **recipe.plan.temporary})
+    hint = f" (the forward changes {', '.join(changed[:3])}{', ...' * (len(changed) > 3)})" if changed else ""
+    raise UserError(f"{name} cannot be cut: in stages {what}{hint}; {REMEDY}")
 
 
-def _in_blocks(recipe: Recipe, training: bool) -> tuple[Tensor, Gradients]:
-    with recipe.instance():
-        blocks = [recipe.build(index).train(training) for index in range(len(recipe.plan.starts))]
-    gradients = _collect_gradients(blocks, recipe.template)
-    boundaries: list[tuple[Tensors, Tensors]] = []
-    with seeded(0):
-        tensors = blocks[0](*_example(recipe))
-        for block in blocks[1:]:
-            received = tuple(each.detach().clone().requires_grad_(is_differentiable(each)) for each in tensors)
-            boundaries.append((tensors, received))
-            tensors = block(*map(writable, received))
-        if tensors[0].requires_grad:
-            tensors[0].backward()
-        for sent, received in reversed(boundaries):
-            pairs = [(a, b.grad) for a, b in zip(sent, received, strict=True) if a.requires_grad and b.grad is not None]
-            if pairs:
-                torch.autograd.backward([output for output, _ in pairs], [gradient for _, gradient in pairs])
-    return tensors[0].detach(), gradients
+def _tolerance(recipe: Recipe) -> float:
+    weights = (each for each in recipe.template.parameters() if each.is_floating_point())
+    if recipe.conditions.autocast is not None or any(each.element_size() < 4 for each in weights):
+        return HALF_TOLERANCE
+    return TF32_TOLERANCE if recipe.conditions.device.type == "cuda" else TOLERANCE
 
 
-def _example(recipe: Recipe) -> Tensors:
-    return tuple(tensor.clone() for tensor in recipe.batches.example)
+def _run(recipe: Recipe, model: nn.Module, starts: Sequence[int], *, training: bool) -> list[Outcome]:
+    """Run stage after stage, each from the model's original state and through all forwards, as its worker would."""
+    with trial_of(model, recipe.loss, recipe.conditions) as trial, seeded(0):
+        instance, forwards = Instance(recipe, model), range(2 if training else 1)
+        tensors, outcomes = [recipe.example for _ in forwards], [Outcome([], {}) for _ in forwards]
+        states = [(random.getstate(), np.random.get_state()) for _ in forwards]  # stages draw these one after another
+        for first, stop in pairwise((*starts, len(recipe.plan.starts))):
+            trial.reset(training=training)
+            for number in forwards:
+                compute = partial(_compute, trial, outcomes[number].values)
+                segment = Segment(instance, range(first, stop), recipe.conditions.device, compute)
+                random.setstate(states[number][0])
+                np.random.set_state(states[number][1])
+                tensors[number] = _forward(trial, segment, tensors[number], partial(_reseed, trial, number))
+                states[number] = random.getstate(), np.random.get_state()
+        names = {id(parameter): name for name, parameter in model.named_parameters()}
+        for outcome, (loss, *_) in zip(outcomes, tensors, strict=True):
+            outcome.values.append(("loss", loss.detach().float()))
+            outcome.paths.update({names[key]: count for key, count in _paths(loss).items() if key in names})
+    return outcomes
 
 
-def _collect_gradients(modules: Sequence[nn.Module], template: nn.Module) -> Gradients:
-    """Return a dict that backward passes fill with the folded gradients; each full one is freed at once."""
-    names = {id(parameter): name for name, parameter in template.named_parameters()}
-    first_name = {name: names[id(each)] for name, each in template.named_parameters(remove_duplicate=False)}
-    gradients: Gradients = {}
+def _forward(trial: Trial, segment: Segment, inputs: Tensors, reseed: Callable[[int], None]) -> Tensors:
+    reseed(0)
+    with trial.forward(), without_collectives(segment.instance.plan.is_traced):
+        outputs = segment(trial.on_device(inputs), UnitSeeds(reseed))
+        return tuple(each if is_host_data(each) else each.clone() for each in outputs)  # one may be a weight
 
-    def collect(name: str, parameter: Tensor) -> None:
-        if parameter.grad is not None:
-            gradients[name] = gradients.get(name, 0) + _folded(parameter.grad.to_dense())
-        parameter.grad = None
 
-    named = {each: name for module in modules for name, each in module.named_parameters() if each.requires_grad}
-    for parameter, name in named.items():
-        parameter.register_post_accumulate_grad_hook(partial(collect, first_name[name]))  # type: ignore[no-untyped-call]
-    return gradients
+def _reseed(trial: Trial, forward: int, unit: int) -> None:
+    trial.reseed(block_seed(forward, unit))
+
+
+def _compute(trial: Trial, values: list[tuple[str, Tensor]], unit: Unit, call: Callable[[], Any]) -> Any:
+    result = trial.compute(unit, call)
+    with torch._C.DisableTorchFunction():
+        dense = (each for each in tensors_in(result) if each.layout is torch.strided and not each.is_nested)
+        values += [(unit.path, _folded(each)) for each in dense if each.grad_fn is not None and not each.is_complex()]
+    return result
 
 
 def _folded(tensor: Tensor) -> Tensor:
-    """Add up the elements whose indices are equal modulo `FOLD`."""
-    flat = tensor.flatten()
+    """Add up the elements whose indices are equal modulo `FOLD`; sums that are not finite become 0."""
+    flat = tensor.detach().flatten()
     whole = len(flat) // FOLD * FOLD
-    if not whole:
-        return flat.float()
     folded = flat[:whole].view(-1, FOLD).sum(0, dtype=torch.float32)
     folded[: len(flat) - whole] += flat[whole:]
-    return folded
+    return folded.nan_to_num(0.0, 0.0, 0.0)
 
 
-def _magnitude(tensor: Tensor) -> float:
-    return float(tensor.float().nan_to_num(0.0, 0.0, 0.0).abs().max()) if tensor.numel() else 0.0
+def _paths(loss: Tensor) -> dict[int, int]:
+    """Return id(leaf) -> the number of paths to it in the graph of `loss`; a custom Function multiplies them."""
+    nodes = [] if loss.grad_fn is None else [loss.grad_fn]
+    waiting = Counter[Any]()
+    for node in nodes:
+        for child, _ in node.next_functions:
+            if child is not None:
+                nodes += [] if waiting[child] else [child]
+                waiting[child] += 1
+    counts, ready, found = Counter(nodes[:1]), nodes[:1], Counter[int]()
+    for node in ready:
+        is_custom = isinstance(node, torch.autograd.function.BackwardCFunction)
+        count = counts[node] * (zlib.crc32(node.name().encode()) if is_custom else 1) % PRIME
+        if hasattr(node, "variable") and not is_custom:
+            found[id(node.variable)] = (found[id(node.variable)] + count) % PRIME
+        for child in (child for child, _ in node.next_functions if child is not None):
+            counts[child] += count
+            waiting[child] -= 1
+            ready += [] if waiting[child] else [child]
+    return found
 
 
-def _mismatch(model: nn.Module, what: str) -> UserError:
-    return UserError(
-        f"{type(model).__name__} cannot be cut: in stages {what}; let its layers pass values only as arguments and "
-        "results, and draw random numbers with torch, or give the model as a list of blocks"
-    )
+def _errors(expected: Sequence[Outcome], found: Sequence[Outcome]) -> list[float]:
+    """Return the relative error of each value, over all forwards."""
+    pairs = (pair for a, b in zip(expected, found, strict=True) for pair in zip(a.values, b.values, strict=False))
+    return [_error(one, other) for (_, one), (_, other) in pairs]
+
+
+def _error(expected: Tensor, found: Tensor) -> float:
+    if expected.shape != found.shape or bool(expected.isnan().any() != found.isnan().any()):
+        return float("inf")
+    expected, found = (each.cpu().double().nan_to_num(0.0, 1e30, -1e30) for each in (expected, found))
+    return float((found - expected).norm() / expected.norm().clamp(min=1e-12))
+
+
+def _difference(expected: Sequence[Outcome], found: Sequence[Outcome], tolerance: float, mode: str) -> str | None:
+    """Describe the first difference between two runs, if there is one."""
+    for number, (one, other) in enumerate(zip(expected, found, strict=True)):
+        when = " in the second forward" if number else ""
+        pairs = zip(one.values[:-1], other.values[:-1], strict=False)
+        first = next((a for (a, x), (b, y) in pairs if a != b or _error(x, y) > tolerance), None)
+        loss, other_loss = one.values[-1][1], other.values[-1][1]
+        if _error(loss, other_loss) > tolerance:
+            source = "" if first is None else f", from {first} on"
+            return f"its {mode} loss is {float(other_loss):.6g} instead of {float(loss):.6g}{when}{source}"
+        if first is not None:
+            return f"the result of {first} differs{when}"
+        for name in {**one.paths, **other.paths}:
+            if one.paths.get(name) != other.paths.get(name):
+                return f"the gradient of {name} differs{when}"
+    return None
+
+
+def check_copy_is_private(recipe: Recipe, original: nn.Module, *, threads: bool) -> None:
+    """Refuse a model whose copy changes the original, or, in `threads`, state that all copies share with the loss.
+
+    Raises:
+        UserError: it does.
+    """
+    copy = recipe.module()
+    of_copy, of_loss = Reachable(copy), Reachable(None, {"loss": recipe.loss})
+    modules = {id(vars(part)) for part in original.modules()} | {id(part._buffers) for part in original.modules()}
+    shared = set(map(id, of_loss.holders.values())) & set(map(id, of_copy.holders.values())) if threads else set()
+    reachable = Reachable(copy, {"loss": recipe.loss})
+    watched = {name: each for name, each in reachable.holders.items() if id(each) in modules or id(each) in shared}
+    tensors = {id(each): name for name, each in (*original.named_parameters(), *original.named_buffers())}
+    if not watched and tensors.keys().isdisjoint(reachable.tensors):
+        return
+    changed: list[str] = []
+    with trial_of(copy, recipe.loss, recipe.conditions) as trial:
+        before = Snapshot(watched)
+
+        def compute(unit: Unit, call: Callable[[], Any]) -> Any:
+            result = trial.compute(unit, call)
+            changed.extend(before.changes())
+            return result
+
+        segment = Segment(Instance(recipe, copy), range(len(recipe.plan.starts)), recipe.conditions.device, compute)
+        _forward(trial, segment, recipe.example, partial(_reseed, trial, 0))
+        trial.probe.note_writes()
+        changed += [tensors[key] for key in trial.probe.written if key in tensors]
+        changed += [name for name, (holder, _) in before.changes().items() if id(watched[holder]) in modules]
+    if changed:
+        raise UserError(f"a hook or closure changes {changed[0]}, which is not part of the model's copy; {COPY_REMEDY}")

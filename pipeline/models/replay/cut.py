@@ -2,24 +2,65 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
+from functools import cache, partial
 from typing import Any
 
+import torch
 from torch import nn
+from torch.nn.parameter import is_lazy
 
-from pipeline.errors import UserError
+from pipeline.core.log import get_logger, muted
+from pipeline.core.startup import startup_phase
+from pipeline.errors import UserError, attempt
 from pipeline.models.boundary import Tensors
-from pipeline.models.global_rng import seeded
+from pipeline.models.global_rng import kept_generators, seeded
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.replay.batch import BatchFormat, Loss, default_loss
+from pipeline.models.modes import enter_training_mode, saved_modes
+from pipeline.models.replay.batch import BatchFormat, Loss, default_loss, loss_and_metrics
 from pipeline.models.replay.blocks import Recipe
-from pipeline.models.replay.check import check_cut
-from pipeline.models.replay.meta import Stored, first_on_meta, with_stand_ins
-from pipeline.models.replay.trace import make_plan
-from pipeline.models.replay.units import alias, check_is_cuttable, copy_modules
+from pipeline.models.replay.check import check_copy_is_private, check_cut
+from pipeline.models.replay.meta import Stored, fill_buffers, first_on_meta
+from pipeline.models.replay.plan import Plan
+from pipeline.models.replay.planner import empty_plan, make_plan, single_block
+from pipeline.models.replay.run import run_trial
+from pipeline.models.replay.trial import ON_CPU, Conditions, explained, keeping_if_needed, trial_of, without_collectives
+from pipeline.models.replay.units import check_is_cuttable, check_is_module, copy_modules, find_units
+from pipeline.models.shared import with_all_ties
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+MAX_CHECKED_STAGES = 16  # while the partition is unknown; the stages that train are checked again
+REMEDY = "if a plain loop runs it, train it on one stage, or give it as a list of blocks"
+
+
+@dataclass(frozen=True, kw_only=True)
+class CutOptions:
+    """How `cut` treats a model.
+
+    Attributes:
+        in_place: train the module itself, and not a copy.
+        split: find the possible cuts. Otherwise the model is one block, and nothing about it is refused.
+        levels: split levels of layers too; see `find_units`.
+        evaluates: whether the model may be evaluated.
+        check: compare the stages with the whole model before they train.
+        checks_now: for a copy: compare it with the original here, and also in stages if `partition_unknown`.
+        threads: whether the workers will be threads of this process.
+        microbatch_size: that of a real batch, which is tried if the model fails on the small example.
+    """
+
+    in_place: bool = False
+    split: bool = True
+    levels: bool = True
+    evaluates: bool = True
+    check: bool = True
+    checks_now: bool = True
+    partition_unknown: bool = True
+    threads: bool = False
+    conditions: Conditions = ON_CPU
+    microbatch_size: int | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,56 +69,198 @@ class CutModel(LayeredModel):
 
     Its first block takes `recipe.batches.flatten(batch)`, labels included. Its last block returns the mean loss,
     followed by the values named in `recipe.plan.metrics`.
+
+    Attributes:
+        in_blocks: returns the model with all of its possible cuts, or None if it cannot be cut.
+        with_whole_levels: returns the model with no level of layers split, or None if none is split here.
     """
 
     recipe: Recipe
+    in_blocks: Callable[[], CutModel | None]
+    with_whole_levels: Callable[[], CutModel | None]
 
     def example_inputs(self) -> Tensors:
         return self.recipe.batches.example
 
+    @contextmanager
+    def scratch(self, device: torch.device) -> Iterator[Iterator[nn.Module]]:
+        remedy = "give a --partition, so that nothing is measured, or give the model as a list of blocks"
+        what = f"{self.name} fails when its blocks are measured one by one"
+        with explained(what, remedy), self.recipe.scratch(device) as blocks:
+            yield blocks
+
+    def check(self, starts: Sequence[int]) -> str:
+        """Compare the stages that begin with these blocks with the whole model; see `check_cut`."""
+        return check_cut(self.recipe, starts)
+
+    def repeated_block(self, index: int) -> int | None:
+        return self.recipe.plan.repeats.get(index)
+
+    def why_not_more_blocks(self) -> str:
+        plan = self.recipe.plan
+        if not plan.joined:
+            return ""
+        paths, (start, stop, reason) = list(plan.positions), plan.joined[0]
+        return f" ({paths[start]} to {paths[stop]} are one block, because {reason})"
+
 
 def cut(
-    model: nn.Module, example: Any, *, loss: Loss | None = None, check: bool = True, stored: Stored | None = None
+    model: nn.Module,
+    example: Any,
+    *,
+    loss: Loss | None = None,
+    stored: Stored | None = None,
+    options: CutOptions = CutOptions(),
 ) -> CutModel:
-    """Cut a model into blocks, without changing it. Parameters and buffers keep their names.
+    """Cut a model into blocks. Parameters and buffers keep their names.
 
     Args:
-        example: a small batch: a dict of tensors, (input, label), or whatever `loss` takes.
+        example: a small batch, or its `BatchFormat`: a dict of tensors, (input, label), or whatever `loss` takes.
         loss: (model, batch) -> a scalar mean, or (that, {name: mean}). By default `model(**batch).loss` for a dict,
             and the cross-entropy for (input, label).
-        check: compare the loss and the gradients of the cut model with those of the whole one, on the example.
         stored: the initial values of parameters and buffers. A parameter is read when its block is built for training;
-            tracing, the check and profiling use stand-ins for it.
+            until then, trials use stand-ins for those on the meta device.
 
     Raises:
         UserError: the model cannot be cut.
     """
-    check_is_cuttable(model)
+    check_is_module(model)
+    if loss is not None and (isinstance(loss, type) or not callable(loss)):
+        raise UserError(f"loss is a {type(loss).__name__}; expected a function (model, batch) -> mean loss")
     if stored is None and (on_meta := first_on_meta(model)) is not None:
         raise UserError(f"{on_meta} is on the meta device; give init=, a hub name, a directory or a safetensors file")
-    template = (copy_modules(model, alias) if stored is None else with_stand_ins(model, stored)).train()
     batches, loss = example if isinstance(example, BatchFormat) else BatchFormat(example), loss or default_loss
-    with nullcontext() if stored is None else _without_weights(model), seeded(0):
-        plan = make_plan(template, batches, loss)
-        if check:
-            check_cut(Recipe(template, plan, batches, loss))
-    recipe = Recipe(template, plan, batches, loss, stored or {})
-    first_units = {position: path for path, position in plan.positions.items()}
+    if options.split:
+        check_is_cuttable(model)
+    else:
+        _initialise_lazy_modules(model, batches, loss)
+    template = model if options.in_place else copy_modules(model)
+    if stored is not None:
+        fill_buffers(template, stored)
+    if not options.in_place:
+        enter_training_mode(template)
+    result = _cut(template, batches, loss, stored or {}, options)
+    if options.check and options.checks_now and not options.in_place:
+        _check_copy(result.recipe, model, options)
+    _warn_of_second_calls(result)
+    return result if options.split else _with_ties_as_in_stages(result)
+
+
+def _with_ties_as_in_stages(model: CutModel) -> CutModel:
+    """Give a tied parameter of a single block the owner that it has in stages, whose name it has in checkpoints."""
+    parameters = model.recipe.template.named_parameters
+    is_tied = len(list(parameters(remove_duplicate=False))) > len(list(parameters()))
+    with muted():
+        blocks = model.in_blocks() if is_tied else None
+    return model if blocks is None else replace(model, ties=with_all_ties(blocks).ties)
+
+
+def _cut(template: nn.Module, batches: BatchFormat, loss: Loss, stored: Stored, options: CutOptions) -> CutModel:
+    name = type(template).__name__
+
+    def plan_of(example: Tensors, conditions: Conditions) -> Plan:
+        model = template if options.in_place else copy_modules(template)
+        plan = empty_plan(model, levels=options.levels) if options.split else single_block(model)
+        with trial_of(model, loss, conditions) as trial, seeded(0), without_collectives(options.split):
+            if options.split:
+                return make_plan(plan, trial, batches, loss, example, evaluates=options.evaluates)
+            batch = batches.unflatten(trial.on_device(example))
+            plan.metrics = tuple(loss_and_metrics(run_trial(trial, loss, batch))[1])
+            return plan
+
+    if options.split or loss is not default_loss:  # which returns no further values
+        what = f"{name} cannot be traced" + (" without its weights" if stored else "")
+        remedy = "build it with its weights, or give it as a list of blocks" if stored else REMEDY
+        phase = startup_phase("tracing the model") if options.split else nullcontext()
+        with phase, explained(what, remedy) if options.split or stored else nullcontext():
+            plan, example, conditions = _on_an_example(plan_of, batches, options)
+    else:
+        plan, example, conditions = single_block(template), batches.example, options.conditions
+    recipe = Recipe(
+        template=template, in_place=options.in_place, plan=plan, batches=batches, loss=loss, stored=stored,
+        example=example, conditions=conditions, checks=options.check,
+    )  # fmt: skip
+    first_units = {position: path for path, position in plan.positions.items() if plan.is_traced}
     names = [first_units.get(start, "model") for start in plan.starts]
     blocks = tuple(Block(name, "", partial(recipe.build, index)) for index, name in enumerate(names))
-    return CutModel(type(model).__name__, blocks, 0, 0, batches.sample, instance=recipe.instance, recipe=recipe)
+    again = partial(_cut, template, batches, loss, stored)
+
+    @cache
+    def in_blocks() -> CutModel | None:
+        found = result if options.split else attempt(lambda: check_is_cuttable(template) or again(split_options))  # type: ignore[func-returns-value]
+        return None if isinstance(found, UserError) else found
+
+    @cache
+    def with_whole_levels() -> CutModel | None:
+        is_same = not options.split or find_units(template, levels=False) == plan.units
+        return None if is_same else again(replace(options, levels=False))
+
+    split_options = replace(options, split=True, evaluates=False)
+    result = CutModel(
+        name, blocks, 0, 0, batches.sample, instance=recipe.instance, recipe=recipe, in_blocks=in_blocks,
+        with_whole_levels=with_whole_levels,
+    )  # fmt: skip
+    return result
 
 
-@contextmanager
-def _without_weights(model: nn.Module) -> Iterator[None]:
-    """Report what the model's code raises while it runs on stand-ins."""
+def _on_an_example(
+    plan_of: Callable[[Tensors, Conditions], Plan], batches: BatchFormat, options: CutOptions
+) -> tuple[Plan, Tensors, Conditions]:
+    """Return the plan, and what it was made on: the small example, or else a real micro-batch."""
     try:
-        yield
+        example = batches.example
+        plan, conditions = keeping_if_needed(partial(plan_of, example), options.conditions)
     except UserError:
         raise
-    except Exception as error:
-        reason = f"{type(error).__name__}: {error}".splitlines()[0]
-        raise UserError(
-            f"{type(model).__name__} cannot be traced without its weights ({reason:.200}); build it with its "
-            "weights, or give it as a list of blocks"
-        ) from error
+    except Exception:  # a forward may need more samples, as a codebook's initialisation does
+        if options.microbatch_size is None:
+            raise
+    else:
+        return plan, example, conditions
+    example = batches.sample(options.microbatch_size)
+    conditions = options.conditions if options.split else replace(options.conditions, keeps=True)
+    plan, conditions = keeping_if_needed(partial(plan_of, example), conditions)
+    return plan, example, conditions
+
+
+def _check_copy(recipe: Recipe, original: nn.Module, options: CutOptions) -> None:
+    blocks = len(recipe.plan.starts)
+    stages = min(blocks, MAX_CHECKED_STAGES) if options.partition_unknown else 1
+    starts = [stage * blocks // stages for stage in range(stages)]
+    reference = None if first_on_meta(original) is not None or recipe.stored else original
+
+    def check(conditions: Conditions) -> str:
+        recipe.conditions = conditions
+        check_copy_is_private(recipe, original, threads=options.threads)
+        return check_cut(recipe, starts, original=reference)
+
+    with startup_phase("checking the copy of the model"):
+        problem, _ = keeping_if_needed(check, recipe.conditions)
+    recipe.plan.evaluation_error = problem or recipe.plan.evaluation_error
+
+
+def _initialise_lazy_modules(model: nn.Module, batches: BatchFormat, loss: Loss) -> None:
+    """Give lazy modules their shapes and initial values, as a plain loop's first forward does."""
+    lazy = [each for each in (*model.parameters(), *model.buffers()) if is_lazy(each)]
+    if lazy:
+        restore, device = saved_modes(model), lazy[0].device
+        with kept_generators(device), torch.no_grad():
+            loss(model.eval(), batches.unflatten(tuple(each.to(device) for each in batches.example)))
+        restore()
+
+
+def _warn_of_second_calls(model: CutModel) -> None:
+    """Warn if one block must hold the layers of many others, because the forward calls them again."""
+    plan, template = model.recipe.plan, model.recipe.template
+    seen: set[str] = set()
+    for block, contents in zip(model.blocks, plan.contents, strict=True):
+        again = [path for path in contents.units if path in seen]
+        seen.update(contents.units)
+        size = sum(each.numel() for path in again for each in template.get_submodule(path).parameters())
+        share = size / max(1, sum(each.numel() for each in template.parameters())) if len(again) > 1 else 0.0
+        if share > 0.25:
+            logger.warning(
+                f"the forward calls {again[0]} and {len(again) - 1} more layers a second time, so the stage of "
+                f"{block.name} must also hold their {share:.0%} of the weights and run that call alone; concatenate "
+                "both inputs along the batch, and call the model once"
+            )

@@ -1,7 +1,7 @@
-"""Give a model that was built on the meta device enough values to be traced, without holding its weights.
+"""Prepare a model that was built on the meta device, without reading its weights.
 
-Parameters become views of one small pool of random numbers. Buffers, which are small and may steer the forward, get
-their real values: from the file if it has them, else from the model's own code.
+Buffers, which are small and may steer the forward, get their real values: from the file if it has them, else from the
+model's own code. Parameters stay on the meta device until their block is built; a `Probe` has stand-ins for them.
 """
 
 from __future__ import annotations
@@ -17,19 +17,10 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from pipeline.errors import UserError
 from pipeline.models.global_rng import seeded
-from pipeline.models.replay.units import alias, copy_modules, named_state
+from pipeline.models.replay.released import give_value
+from pipeline.models.replay.units import copy_modules, held_tensors
 
 Stored = Mapping[str, Callable[[], Tensor]]  # name in the model -> reads that tensor from a file
-STRIDE = 64  # elements between the starts of two stand-ins, so that no two layers are equal
-STD = 0.02
-
-
-def held_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """Yield all parameters, buffers and plain tensor attributes, under each of their full names."""
-    for path, module in model.named_modules(remove_duplicate=False):
-        for name, value in {**vars(module), **module._parameters, **module._buffers}.items():
-            if isinstance(value, Tensor):
-                yield f"{path}.{name}".lstrip("."), value
 
 
 def first_on_meta(model: nn.Module) -> str | None:
@@ -37,42 +28,28 @@ def first_on_meta(model: nn.Module) -> str | None:
     return next((name for name, tensor in held_tensors(model) if tensor.is_meta), None)
 
 
-def with_stand_ins(model: nn.Module, stored: Stored) -> nn.Module:
-    """Return a copy of the model on the CPU in which the stored parameters are stand-ins.
+def fill_buffers(model: nn.Module, stored: Stored) -> None:
+    """Give all tensors but the stored parameters their values, in place.
 
     Raises:
         UserError: a tensor is on the meta device, is not stored, and cannot be rebuilt.
     """
-    parameters = {name: each for name, each in model.named_parameters(remove_duplicate=False) if name in stored}
-    values = _stand_ins({id(each): each for each in parameters.values()})
-    for name, tensor in named_state(model):
-        if name in stored and name not in parameters:
-            values[id(tensor)] = stored[name]().to(tensor.dtype, copy=True)
+    tensors = list(held_tensors(model))
+    done = {id(tensor) for name, tensor in tensors if name in stored}
+    values = [(each, stored[name]()) for name, each in tensors if name in stored and not isinstance(each, nn.Parameter)]
     rebuilt: dict[str, Tensor] | None = None
-    for name, tensor in held_tensors(model):
-        if tensor.is_meta and id(tensor) not in values:
+    for name, tensor in tensors:
+        if tensor.is_meta and id(tensor) not in done:
             if isinstance(tensor, nn.Parameter):
                 raise UserError(
                     f"{name} is on the meta device, and `init` does not have it; give it values first, with its "
                     "module's to_empty(device='cpu') and reset_parameters(), or name weights that fit the model"
                 )
             rebuilt = _constructed_buffers(model) if rebuilt is None else rebuilt
-            found = rebuilt[name] if name in rebuilt else _reset_buffer(model, name)
-            values[id(tensor)] = found.to(tensor.dtype)
-    return copy_modules(model, lambda tensor: alias(tensor, values.get(id(tensor))))
-
-
-def _stand_ins(parameters: Mapping[int, Tensor]) -> dict[int, Tensor]:
-    size = max((each.numel() for each in parameters.values()), default=0) + STRIDE * len(parameters)
-    pools, values = {}, {}
-    with seeded(0):
-        for dtype in dict.fromkeys(each.dtype for each in parameters.values()):
-            pool = torch.zeros(size, dtype=dtype, device="cpu")
-            pools[dtype] = pool.normal_(std=STD) if dtype.is_floating_point else pool
-    for index, (key, each) in enumerate(parameters.items()):
-        view = pools[each.dtype][STRIDE * index :][: each.numel()].view(each.shape)
-        values[key] = view if each.dim() > 1 else view + 1  # the scale of a norm must not vanish
-    return values
+            values.append((tensor, rebuilt[name] if name in rebuilt else _reset_buffer(model, name)))
+            done.add(id(tensor))
+    for tensor, value in values:
+        give_value(tensor, value.to(tensor.dtype, copy=True))
 
 
 def _constructed_buffers(model: nn.Module) -> dict[str, Tensor]:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+EXTRA_STATE = "_extra_state"  # torch's key for the result of `get_extra_state`
+END = sys.maxsize  # the position after the last unit
 
 
 class Origin(NamedTuple):
@@ -22,10 +26,18 @@ class Origin(NamedTuple):
 
 @dataclass(frozen=True)
 class Contents:
-    """The state of one block: paths of units, and full names of further parameters and buffers that it reads."""
+    """The state of one block: paths of units, and full names of the further parameters and buffers that it uses."""
 
     units: tuple[str, ...]
     tensors: tuple[str, ...]
+
+
+class Span(NamedTuple):
+    """Positions with no cut between them: none after `start` and up to `stop`. `reason` completes "because"."""
+
+    start: int
+    stop: int
+    reason: str
 
 
 @dataclass(eq=False)
@@ -44,6 +56,15 @@ class Plan:
         random_functions: further functions that were seen to draw random numbers.
         metrics: the names of the values that the loss function returns beside the loss.
         recomputes: whether code outside the units uses torch.utils.checkpoint.
+        views: the names of two parameters that share their memory.
+        is_traced: false for the one block of a model that trains on one stage.
+        joined: the spans that keep several units in one block, the longest first.
+        repeats: block -> an earlier one that computes the same on the same shapes.
+        changed: the Python state that a forward changes, as `Snapshot.changes` gives it.
+        temporary: the state that a forward changes and then resets, which an abandoned one would leave behind.
+        carried: the attributes in which code outside the units keeps values for the next forward.
+        counters: the non-persistent buffers of units that every forward changes.
+        evaluation_error: why the model cannot be evaluated in stages, or "" if it can; None if that was not tried.
     """
 
     units: list[str]
@@ -57,3 +78,12 @@ class Plan:
     random_functions: set[str] = field(default_factory=set)
     metrics: tuple[str, ...] = ()
     recomputes: bool = False
+    views: list[tuple[str, str]] = field(default_factory=list)
+    is_traced: bool = True
+    joined: list[Span] = field(default_factory=list)
+    repeats: dict[int, int] = field(default_factory=dict)
+    changed: dict[str, tuple[str, Any]] = field(default_factory=dict)
+    temporary: dict[str, tuple[str, Any]] = field(default_factory=dict)
+    carried: set[str] = field(default_factory=set)
+    counters: set[str] = field(default_factory=set)
+    evaluation_error: str | None = None

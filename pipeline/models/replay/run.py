@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,25 +19,28 @@ from pipeline.errors import UserError
 from pipeline.models.boundary import Tensors, from_host_data, to_host_data
 from pipeline.models.replay import tape
 from pipeline.models.replay.batch import BatchFormat, Loss, loss_and_metrics
-from pipeline.models.replay.plan import Origin, Plan
-from pipeline.models.replay.shell import INTERCEPTOR, Shell, Unit
-
-END = sys.maxsize  # the position after the last unit
-# Functions that a placeholder answers as well as the real tensor.
-METADATA = frozenset(
-    """
-    shape size dim ndim ndimension numel nelement dtype device layout is_cuda is_cpu is_meta is_mps is_xla is_nested
-    is_sparse is_floating_point is_complex element_size get_device requires_grad __len__ __hash__ __repr__ _version
-    new_zeros new_ones new_full new_empty new_tensor zeros_like ones_like full_like empty_like
-    """.split()  # noqa: SIM905
+from pipeline.models.replay.intercept import Compute, Unit, UnitSeeds
+from pipeline.models.replay.plan import END, Origin, Plan
+from pipeline.models.replay.shell import ModuleTree, Shell
+from pipeline.models.replay.trial import Trial, collective_in_stages, users_line
+from pipeline.models.replay.units import find_units
+from pipeline.models.tensor_access import (
+    FIRST_ARGUMENT_ONLY,
+    GRAD_FLAGS,
+    METADATA,
+    function_name,
+    leaves,
+    tensors_in,
+    writes_in_place,
 )
-FIRST_ARGUMENT_ONLY = frozenset({"to", "type_as", "view_as", "reshape_as", "expand_as"})  # of the others, metadata
+
 RANDOM = frozenset(
     """
     rand randn randint randperm rand_like randn_like randint_like bernoulli bernoulli_ normal normal_ uniform_ random_
     exponential_ multinomial poisson dropout
     """.split()  # noqa: SIM905
 )
+_HOOKING = frozenset({"register_hook", "retain_grad"})  # the unit's own stage has done that
 _TORCH = str(Path(torch.__file__).parent)
 _HERE = str(Path(__file__).parent)
 
@@ -46,9 +49,37 @@ class _Leave(BaseException):
     """Abandons the forward at the end of the stage. Not an `Exception`, which the model's code might catch."""
 
 
-def function_name(function: Any) -> str:
-    name: str = getattr(function, "__name__", type(function).__name__)
-    return function.__self__.__name__ if name in ("__get__", "__set__") else name
+class _NoValue(BaseException):
+    """Ends a hook of a replayed unit that computes with what only the unit's own stage has."""
+
+
+def run_whole(tree: ModuleTree, loss: Loss, batch: Any, seeds: UnitSeeds | None, compute: Compute) -> Any:
+    """Return the loss function's result on a stage that has the whole model, which only seeds its units."""
+
+    def call_unit(unit: Unit, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        if seeds is not None:
+            seeds.enter(unit)
+        return compute(unit, partial(function, *args, **kwargs))
+
+    with tree.interceptor.handling(call_unit):
+        return loss(tree.model, batch)
+
+
+def run_trial(trial: Trial, loss: Loss, batch: Any) -> Any:
+    """Return the loss function's result in one trial forward of the whole model."""
+    with trial.forward():
+        return run_whole(ModuleTree(trial.model, Plan(find_units(trial.model))), loss, batch, None, trial.compute)
+
+
+def outputs_of(result: Any, plan: Plan) -> Tensors:
+    """Return the loss and the further metrics in the result of a loss function."""
+    loss, metrics = loss_and_metrics(result)
+    if set(metrics) != set(plan.metrics):
+        raise UserError(
+            f"the loss function returns the values {sorted(metrics)}, but returned {sorted(plan.metrics)} "
+            "for the first batch; return the same names every time"
+        )
+    return (loss, *(metrics[name] for name in plan.metrics))
 
 
 def travels_everywhere(tensor: Tensor) -> bool:
@@ -58,28 +89,19 @@ def travels_everywhere(tensor: Tensor) -> bool:
 
 def count_data_tensors(plan: Plan, outputs: Tensors) -> int:
     """Return how many of a stage's outputs, from the first, are not computed: the tape, the batch and buffers."""
-    _, numbers, (_, _, everywhere) = from_host_data(outputs[0])
+    _, numbers, _, (_, _, everywhere) = from_host_data(outputs[0])
     first_results = everywhere.count(False) + len(plan.shared_buffers)  # see `Run._inputs`
     return 1 + sum(everywhere) + sum(1 for number in numbers if number < first_results)
 
 
 class Run(TorchFunctionMode):
-    """One forward of the blocks `first` to `stop - 1`.
+    """One forward of these blocks."""
 
-    Args:
-        on_block: called with a block's index just before it begins to compute, for all but the first.
-    """
-
-    def __init__(
-        self, shell: Shell, plan: Plan, first: int, stop: int, on_block: Callable[[int], object] | None = None
-    ) -> None:
+    def __init__(self, shell: Shell, plan: Plan, blocks: range, seeds: UnitSeeds | None = None) -> None:
         super().__init__()
-        self._shell, self._plan, self._on_block = shell, plan, on_block
-        self._block, self._is_first = first, first == 0
-        self._stop = plan.starts[stop] if stop < len(plan.starts) else END + 1
+        self._shell, self._plan, self._seeds, self._is_first = shell, plan, seeds, blocks.start == 0
+        self._stop = plan.starts[blocks.stop] if blocks.stop < len(plan.starts) else END + 1
         self._position, self._inside = 0, False
-        self._buffers = shell.buffer_ids()
-        self._may_need_grad = not torch.is_grad_enabled()  # --recompute runs the forward again, with gradients
         self._events: list[Any] = []
         self._replayed = 0  # events of `_events` that this forward has passed
         self._count = 0  # tensors that events have made so far; each is known by its number
@@ -99,20 +121,23 @@ class Run(TorchFunctionMode):
             everywhere = [travels_everywhere(tensor) for tensor in given]
             common = [tensor for tensor, travels in zip(given, everywhere, strict=True) if travels]
         else:
-            events, numbers, (tree, paths, everywhere) = from_host_data(inputs[0])
+            events, numbers, have_graphs, (tree, paths, everywhere) = from_host_data(inputs[0])
             given, common, rest = (), list(inputs[1 : 1 + sum(everywhere)]), inputs[1 + sum(everywhere) :]
-            self._events, self._received = list(events), dict(zip(numbers, rest, strict=True))
+            received = (each if has_graph else each.detach() for each, has_graph in zip(rest, have_graphs, strict=True))
+            self._events, self._received = list(events), dict(zip(numbers, received, strict=True))
         try:
-            tracked = iter(self._inputs(given, {n: path for n, path in enumerate(paths) if not everywhere[n]}))
-            copies = (tensor.clone() for tensor in common)  # the forward may write to them, on every stage
-            batch = batches.build(tree, tuple(next(copies if travels else tracked) for travels in everywhere))
-            with self, _intercepting(self._call_unit):
-                result = loss(self._shell.model, batch)
-            return self._finish(result)
+            with self._shell.forward(loss):
+                tracked = iter(self._inputs(given, {n: path for n, path in enumerate(paths) if not everywhere[n]}))
+                copies = (tensor.clone() for tensor in common)  # the forward may write to them, on every stage
+                batch = batches.build(tree, tuple(next(copies if travels else tracked) for travels in everywhere))
+                with self, self._shell.interceptor.handling(self._call_unit):
+                    result = _call_loss(loss, self._shell.model, batch)
+                return self._finish(result)
         except _Leave:
             numbers, device = sorted(self._outgoing), self._shell.device
-            sent = (self._outgoing[number].to(device) for number in numbers)
-            return (to_host_data([self._events, numbers, [tree, paths, everywhere]]), *common, *sent)
+            sent = [self._outgoing[number].to(device) for number in numbers]
+            have_graphs = [tensor.requires_grad for tensor in sent]
+            return (to_host_data([self._events, numbers, have_graphs, [tree, paths, everywhere]]), *common, *sent)
 
     def _inputs(self, given: Tensors, paths: dict[int, str]) -> Sequence[Tensor]:
         """Run the first events, whose results are the inputs with the indices in `paths`, and the shared buffers.
@@ -128,24 +153,20 @@ class Run(TorchFunctionMode):
         return inputs
 
     def _finish(self, result: Any) -> Tensors:
-        arguments = list(tape.leaves(result))
+        arguments = list(leaves(result))
         self._advance(END, arguments)
-        self._read(tape.tensors_in(arguments), "the result of the loss function")
-        loss, metrics = loss_and_metrics(result)
-        if set(metrics) != set(self._plan.metrics):
-            raise UserError(
-                f"the loss function returns the values {sorted(metrics)}, but returned {sorted(self._plan.metrics)} "
-                "for the first batch; return the same names every time"
-            )
-        return (loss, *(metrics[name] for name in self._plan.metrics))
+        self._read(tensors_in(arguments), "the result of the loss function")
+        return outputs_of(result, self._plan)
 
     # --- interception
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs, name = kwargs or {}, function_name(function)
-        if self._inside or name in METADATA:
+        if self._inside or name in METADATA or (name in GRAD_FLAGS and isinstance(args[0], nn.Parameter)):
             return function(*args, **kwargs)
-        arguments = list(tape.leaves(args[:1] if name in FIRST_ARGUMENT_ONLY else (args, kwargs)))
+        if getattr(function, "__module__", None) == "torch.distributed.distributed_c10d":
+            raise collective_in_stages(name)
+        arguments = list(leaves(args[:1] if name in FIRST_ARGUMENT_ONLY else (args, kwargs)))
         if not self._is_event(name, arguments):
             return function(*args, **kwargs)
         return self._event(name, _call_site(), arguments, lambda: function(*args, **kwargs))
@@ -155,14 +176,14 @@ class Run(TorchFunctionMode):
         return drawn or any(isinstance(each, Tensor) and self._is_tracked(each) for each in arguments)
 
     def _is_tracked(self, tensor: Tensor) -> bool:
-        return tensor in self._numbers or isinstance(tensor, nn.Parameter) or id(tensor) in self._buffers
+        return tensor in self._numbers or isinstance(tensor, nn.Parameter) or id(tensor) in self._shell.buffers
 
     def _call_unit(self, unit: Unit, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         on_top = _get_current_function_mode() is self  # type: ignore[no-untyped-call]
-        with _pop_mode_temporarily() if on_top else nullcontext(), _intercepting(None):
+        with _pop_mode_temporarily() if on_top else nullcontext():
             self._inside = True
             try:
-                return self._unit_event(unit, partial(function, *args, **kwargs), list(tape.leaves((args, kwargs))))
+                return self._unit_event(unit, partial(function, *args, **kwargs), list(leaves((args, kwargs))))
             finally:
                 self._inside = False
 
@@ -170,14 +191,19 @@ class Run(TorchFunctionMode):
         """Replay or compute a unit, with the effects that leave it through forward hooks and attributes."""
         self._advance(self._position_of(unit), arguments)
         replayed = self._replayed < len(self._events)
-        if not (replayed or unit.held):
+        if not (replayed or unit.path in self._shell.held):
             raise _other_path(f"calls {unit.path}, which the first batch did not call at this point")
+        if self._seeds is not None:
+            self._seeds.enter(unit, computes=not replayed)
         result, hook_calls, attributes = self._event(unit.path, None, arguments, partial(self._compute, unit, call))
         if replayed:
             for part, args, kwargs, output in hook_calls:
-                _call_hooks(unit.parts[part], args, kwargs, output)
+                _call_hooks(unit.parts[part], args, kwargs, output, _ReadOnly(self._missing))
             for path, name, value in attributes:
-                setattr(unit.module.get_submodule(path), name, value)
+                module = unit.module.get_submodule(path)
+                if ".".join(filter(None, (unit.path, path, name))) not in self._plan.carried:
+                    self._shell.replaced.append((module, name, getattr(module, name, None)))
+                setattr(module, name, value)
         return result
 
     def _position_of(self, unit: Unit) -> int:
@@ -194,7 +220,7 @@ class Run(TorchFunctionMode):
         handles = [part.register_forward_hook(partial(record, i), prepend=True, with_kwargs=True) for i, part in hooked]
         ours = {handle.id for handle in handles}
         try:
-            result = call()
+            result = self._shell.compute(unit, call)
         finally:
             for handle in handles:
                 handle.remove()
@@ -207,14 +233,10 @@ class Run(TorchFunctionMode):
         if self._position >= self._stop or position == END:
             self._check_tape_is_used_up()
         if self._position >= self._stop:
-            for tensor in tape.tensors_in(arguments):  # whatever the example did
+            for tensor in tensors_in(arguments):  # whatever the example did
                 if tensor in self._numbers and tensor not in self._absent:
                     self._outgoing[self._numbers[tensor]] = tensor
             raise _Leave
-        starts = self._plan.starts
-        while self._on_block is not None and self._block + 1 < len(starts) and starts[self._block + 1] <= position:
-            self._block += 1
-            self._on_block(self._block)
 
     def _check_tape_is_used_up(self) -> None:
         if self._replayed < len(self._events):
@@ -236,8 +258,8 @@ class Run(TorchFunctionMode):
         recorded, written, description = self._events[self._replayed - 1]
         if recorded != name:
             raise _other_path(f"calls {name}, where an earlier stage called {recorded}")
-        for index, is_base, needs_grad in written:
-            self._adopt(arguments[index]._base if is_base else arguments[index], origin(), needs_grad)
+        for index, is_base in written:
+            self._adopt(arguments[index]._base if is_base else arguments[index], origin())
         made: list[Tensor] = []
 
         def on_leaf(leaf: list[Any]) -> Any:
@@ -256,7 +278,7 @@ class Run(TorchFunctionMode):
         for index, tensor, version in versions:  # a local tensor that an event writes to becomes a result
             for target in (tensor, tensor._base) if tensor._version != version else ():
                 if target is not None and target not in self._numbers:
-                    written.append((index, target is not tensor, self._needs_grad(target)))
+                    written.append((index, target is not tensor))
                     self._track(target, origin())
         known = {id(each): ["argument", index] for index, each in enumerate(arguments)}
         first = self._count
@@ -265,20 +287,20 @@ class Run(TorchFunctionMode):
             known[id(tensor)] = ["again", self._count - first]
             self._track(tensor, origin())
             on_host = tensor.device.type != self._shell.device.type
-            return ["tensor", tape.dtype_name(tensor.dtype), tuple(tensor.shape), on_host, self._needs_grad(tensor)]
+            return ["tensor", tape.dtype_name(tensor.dtype), tuple(tensor.shape), on_host]
 
         self._events.append((name, written, tape.describe(result, known, on_tensor, self._plan.classes)))
         return result
 
-    def _needs_grad(self, tensor: Tensor) -> bool:
-        return tensor.requires_grad or self._may_need_grad
-
     def _read(self, tensors: Sequence[Tensor], name: str) -> None:
         """Check that an event that is about to be computed has real inputs."""
         for tensor in tensors:
-            missing = self._absent.get(tensor) or self._shell.placeholders.get(id(tensor))
-            if missing is not None:
+            if (missing := self._missing(tensor)) is not None:
                 raise _other_path(f"needs {missing} for {name}, which the first batch did not need at this point")
+
+    def _missing(self, tensor: Tensor) -> str | None:
+        """Return what a tensor stands for if its value is on another stage, and None if it is here."""
+        return self._absent.get(tensor) or self._shell.held_elsewhere(tensor)
 
     def _track(self, tensor: Tensor, origin: Origin, *, real: bool = True) -> None:
         """Number an event's result, and keep it if a later stage reads such results, or nothing is known of them."""
@@ -289,52 +311,61 @@ class Run(TorchFunctionMode):
             self._outgoing[self._count] = tensor
         self._count += 1
 
-    def _restore(self, origin: Origin, dtype: str, shape: list[int], on_host: bool, needs_grad: bool) -> Tensor:
+    def _restore(self, origin: Origin, dtype: str, shape: list[int], on_host: bool) -> Tensor:
         received = self._received.get(self._count)
         if received is None:
             tensor = self._shell.placeholder(shape, getattr(torch, dtype), on_host=on_host)
         else:
             tensor = received.cpu() if on_host else received
-            tensor = tensor if needs_grad else tensor.detach()
         self._track(tensor, origin, real=received is not None)
         return tensor
 
-    def _adopt(self, target: Tensor, origin: Origin, needs_grad: bool) -> None:
+    def _adopt(self, target: Tensor, origin: Origin) -> None:
         """Replay a write to a tensor that this stage has made for itself."""
         received = self._received.get(self._count)
         if received is not None:
-            target.copy_(received if needs_grad else received.detach())
+            target.copy_(received)
         self._track(target, origin, real=received is not None)
 
 
-@contextmanager
-def _intercepting(interceptor: Any) -> Iterator[None]:
-    token = INTERCEPTOR.set(interceptor)
-    try:
-        yield
-    finally:
-        INTERCEPTOR.reset(token)
+class _ReadOnly(TorchFunctionMode):
+    """Lets the hooks of a replayed unit run until they would change a tensor, or read one that is `missing`."""
+
+    def __init__(self, missing: Callable[[Tensor], str | None]) -> None:
+        super().__init__()
+        self._missing = missing
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name = function_name(function)
+        reads = name not in METADATA and name not in GRAD_FLAGS and any(map(self._missing, tensors_in((args, kwargs))))
+        if reads or writes_in_place(function) or name in _HOOKING:
+            raise _NoValue
+        return function(*args, **(kwargs or {}))
 
 
-def _call_hooks(module: nn.Module, args: Any, kwargs: Any, output: Any) -> None:
+def _call_hooks(module: nn.Module, args: Any, kwargs: Any, output: Any, mode: _ReadOnly) -> None:
     """Call a skipped module's forward hooks, by which transformers collects hidden states and router logits."""
-    for key, hook in module._forward_hooks.items():
-        with_kwargs = key in module._forward_hooks_with_kwargs
-        result = hook(module, args, kwargs, output) if with_kwargs else hook(module, args, output)
-        output = output if result is None else result
+    for key, hook in list(module._forward_hooks.items()):
+        with suppress(_NoValue), mode:
+            with_kwargs = key in module._forward_hooks_with_kwargs
+            result = hook(module, args, kwargs, output) if with_kwargs else hook(module, args, output)
+            output = output if result is None else result
+
+
+def _call_loss(loss: Loss, model: nn.Module, batch: Any) -> Any:
+    return loss(model, batch)
 
 
 def _call_site() -> tuple[str, int]:
-    """Return the file and line of the model's code that is calling a torch function."""
-    frame = sys._getframe(2)
-    while frame.f_back is not None and frame.f_code.co_filename.startswith((_TORCH, _HERE)):
+    """Return the file and line of the model's code that is calling a torch function, or else of `_call_loss`."""
+    frame: Any = sys._getframe(2)
+    while frame.f_code is not _call_loss.__code__ and frame.f_code.co_filename.startswith((_TORCH, _HERE)):
         frame = frame.f_back
     return frame.f_code.co_filename, frame.f_lineno
 
 
 def _other_path(what: str) -> UserError:
-    frames = [each for each in traceback.extract_stack() if not each.filename.startswith((_TORCH, _HERE))]
     return UserError(
-        f"the forward takes another path than it was cut for: at {frames[-1].filename}:{frames[-1].lineno} it {what}; "
+        f"the forward takes another path than it was cut for: at {users_line(traceback.extract_stack())} it {what}; "
         "make it call the same layers for every batch, or give the model as a list of blocks"
     )

@@ -1,139 +1,173 @@
-"""The shell: a copy of the module tree in which only one stage's state is real, and unit calls are intercepted."""
+"""The shell: the model as one stage sees it, in which only that stage's units compute and have their state."""
 
 from __future__ import annotations
 
-from collections import ChainMap
-from collections.abc import Callable, Mapping
-from contextvars import ContextVar
-from functools import cache
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
+from pipeline.models.replay.intercept import Compute, Interceptor
 from pipeline.models.replay.plan import Plan
-from pipeline.models.replay.units import Memo, copy_modules, named_state, own_state
+from pipeline.models.replay.released import FORWARD_DEVICE, Released, release
+from pipeline.models.snapshot import Reachable, Snapshot
+from pipeline.models.tensor_access import placeholder
 
 
-class Unit(NamedTuple):
-    """A unit in a shell.
+class Home(NamedTuple):
+    """Where a module keeps a parameter or a persistent buffer, which may be None, and which a forward may replace."""
 
-    Attributes:
-        module: what computes it; its weights are placeholders unless `held`.
-        call: `module`, or its compiled form.
-        parts: all of its submodules, and itself.
-    """
+    name: str
+    table: dict[str, Any]
+    key: str
+    is_buffer: bool
 
-    path: str
-    module: nn.Module
-    call: Callable[..., Any]
-    parts: tuple[nn.Module, ...]
-    held: bool
+    @property
+    def tensor(self) -> Any:
+        return self.table[self.key] if self.key in self.table else None  # noqa: SIM401  (TorchScript has no `get`)
+
+    @property
+    def identity(self) -> int | str:
+        """What the homes of one tensor have in common."""
+        tensor = self.tensor
+        return self.name if tensor is None else id(tensor)
 
 
-# Handles (unit, function, args, kwargs) while a forward runs. None inside a unit, and when a backward recomputes one.
-INTERCEPTOR: ContextVar[Callable[[Unit, Callable[..., Any], Any, Any], Any] | None] = ContextVar("replay", default=None)
+def homes_of(model: nn.Module, prefix: str = "") -> Iterator[Home]:
+    """Yield the home of every parameter and persistent buffer, under each of its full names."""
+    for path, module in model.named_modules(prefix=prefix, remove_duplicate=False):
+        for key, parameter in module._parameters.items():
+            if parameter is not None:
+                yield Home(f"{path}.{key}".lstrip("."), module._parameters, key, False)
+        for key, _ in module._buffers.items():
+            if key not in module._non_persistent_buffers_set:
+                yield Home(f"{path}.{key}".lstrip("."), module._buffers, key, True)
+
+
+class ModuleTree:
+    """A module tree with its units and the homes of its state; the shells of all stages in it share them."""
+
+    def __init__(self, model: nn.Module, plan: Plan) -> None:
+        self.model, self.plan = model, plan
+
+    @cached_property
+    def interceptor(self) -> Interceptor:
+        return Interceptor(self.model, self.plan.units)
+
+    @cached_property
+    def homes(self) -> dict[str, Home]:
+        return {home.name: home for home in homes_of(self.model)}
+
+    @cached_property
+    def paths(self) -> dict[int, list[str]]:
+        """The id of a module -> all of its paths, except those through a unit."""
+        found, inside = (
+            defaultdict[int, list[str]](list),
+            {id(self.model.get_submodule(each)) for each in self.plan.units},
+        )
+
+        def add(path: str, module: nn.Module) -> None:
+            found[id(module)].append(path)
+            for name, child in () if id(module) in inside else module._modules.items():
+                if child is not None:
+                    add(f"{path}.{name}".lstrip("."), child)
+
+        add("", self.model)
+        return found
+
+    def names(self, block: int) -> list[str]:
+        """Return the full names of all parameters and buffers that a block uses."""
+        contents = self.plan.contents[block]
+        parts = (each for path in contents.units for each in self.model.get_submodule(path).named_modules(prefix=path))
+        inside = (
+            f"{path}.{key}" for path, part in parts for key, _ in (*part._parameters.items(), *part._buffers.items())
+        )
+        return [*inside, *contents.tensors]
+
+    def identities(self, blocks: Collection[int]) -> set[int | str]:
+        """Return the `Home.identity` of all state that these blocks use."""
+        return {self.homes[name].identity for block in blocks for name in self.names(block) if name in self.homes}
 
 
 class Shell:
-    """The model as one stage sees it.
+    """The model as the stage of `blocks` sees it; None holds all of it.
 
     Args:
-        template: the model; it is not changed.
-        units: path -> module, of the units held here. They are used as they are, so weights may be swapped in them.
-        holders: full name -> the module that holds it now, for the other parameters and buffers held here.
-        wrap: compiles a unit.
+        compute: runs the calls of the units that are held here.
 
     Attributes:
-        model: the root module, which the loss function is given.
-        placeholders: id -> full name, of the state that is held elsewhere.
+        held: the paths of those units.
     """
 
-    def __init__(
-        self,
-        template: nn.Module,
-        plan: Plan,
-        units: Mapping[str, nn.Module],
-        holders: Mapping[str, nn.Module],
-        *,
-        device: torch.device,
-        wrap: Callable[[nn.Module], Callable[..., Any]] | None = None,
-    ) -> None:
-        self.device = device
+    def __init__(self, tree: ModuleTree, blocks: range | None, device: torch.device, compute: Compute) -> None:
+        self.model, self.interceptor, self.device, self.compute = tree.model, tree.interceptor, device, compute
+        plan, homes = tree.plan, tree.homes.values()
+        self.held = set(plan.units if blocks is None else (path for n in blocks for path in plan.contents[n].units))
+        own = {home.identity for home in homes} if blocks is None else tree.identities(blocks)
+        self._parameters = {home.identity: home.name for home in homes if not (home.is_buffer or home.identity in own)}
+        self._buffers = [(home, home.identity in own) for home in homes if home.is_buffer]
+        self._foreign_buffers: dict[int, str] = {}
         self._scalars: dict[tuple[torch.dtype, bool], Tensor] = {}
-        self._state = {id(tensor): name for name, tensor in named_state(template)}
-        self._buffers = {id(buffer) for buffer in template.buffers()}
-        self.placeholders: dict[int, str] = {}
-        memo: Memo = {}
-        for path in plan.units:
-            original, held = template.get_submodule(path), path in units
-            module = units[path] if held else copy_modules(original, self._stand_in, memo)
-            call = wrap(module) if held and wrap is not None else module
-            memo[id(original)] = _proxy(Unit(path, module, call, tuple(module.modules()), held))
-        self.model = copy_modules(template, self._stand_in, memo)
-        self._kept = memo  # so that no id in `placeholders` is reused
-        for name, holder in holders.items():
-            self._bind(name, holder)
-        self._buffer_homes = [
-            (part._buffers, name) for part in self.model.modules() for name in own_state(part) if name in part._buffers
-        ]
+        self._temporary = {} if blocks is None else plan.temporary
+        self._code: dict[str, Any] | None = None
+        self.buffers: dict[int, Tensor] = {}
+        self.replaced: list[tuple[nn.Module, str, Any]] = []
 
     def placeholder(self, shape: Any, dtype: torch.dtype, *, on_host: bool = False) -> Tensor:
-        """Return a tensor of this shape that takes no memory; it is NaN, so that a stray use cannot go unnoticed."""
+        """Return a tensor of this shape that takes no memory."""
         if (dtype, on_host) not in self._scalars:
-            value = float("nan") if dtype.is_floating_point or dtype.is_complex else 0
-            self._scalars[dtype, on_host] = torch.full((), value, dtype=dtype, device="cpu" if on_host else self.device)
+            self._scalars[dtype, on_host] = placeholder((), dtype, "cpu" if on_host else self.device)
         return self._scalars[dtype, on_host].expand(shape)
 
-    def buffer_ids(self) -> set[int]:
-        """Return the ids of the persistent buffers, which a forward may have replaced since the last call."""
-        return {id(buffers[name]) for buffers, name in self._buffer_homes}
+    def held_elsewhere(self, tensor: Tensor) -> str | None:
+        """Return the name of a parameter or buffer that belongs to another stage, and None for any other tensor."""
+        return self._parameters.get(id(tensor)) or self._foreign_buffers.get(id(tensor))
 
-    def _stand_in(self, tensor: Tensor) -> Tensor:
-        if id(tensor) not in self._state:
-            return tensor.detach().to(self.device if id(tensor) in self._buffers else tensor.device, copy=True)
-        made = self.placeholder(tensor.shape, tensor.dtype)
-        if isinstance(tensor, nn.Parameter):
-            made = nn.Parameter(made, tensor.requires_grad)
-        self.placeholders[id(made)] = self._state[id(tensor)]
-        return made
+    @contextmanager
+    def forward(self, loss: Any) -> Iterator[None]:
+        """Context of one forward, after which no replayed value is left in another stage's state.
 
-    def _bind(self, name: str, holder: nn.Module) -> None:
-        """Make the shell look this name up in `holder`, where the engine swaps weight versions."""
-        path, _, attribute = name.rpartition(".")
-        module = self.model.get_submodule(path)
-        kind = "_parameters" if attribute in holder._parameters else "_buffers"
-        if id(vars(module)[kind][attribute]) in self.placeholders:
-            vars(module)[kind] = _Overlay(vars(holder)[kind], vars(module)[kind])
+        It also sets `buffers`, id -> each persistent buffer at its start. Holding them keeps their ids from being used
+        again. `replaced` collects (module, attribute, value before) of what a replayed unit leaves in attributes.
+        """
+        before = [(home, own, home.tensor) for home, own in self._buffers]
+        self.buffers = {id(tensor): tensor for _, _, tensor in before if tensor is not None}
+        self._foreign_buffers = {id(each): home.name for home, own, each in before if not own and each is not None}
+        temporary = self._temporary_state(loss)
+        token = FORWARD_DEVICE.set(self.device)
+        try:
+            yield
+        except BaseException:  # the forward is abandoned
+            if temporary is not None:
+                temporary.restore(self._temporary.values())
+            raise
+        finally:
+            FORWARD_DEVICE.reset(token)
+            for home, own, tensor in before:
+                if not own and home.tensor is not tensor:
+                    home.table[home.key] = _after_replay(home, tensor)
+            while self.replaced:
+                module, name, value = self.replaced.pop()
+                vars(module)[name] = value
+            self.buffers = {}
+
+    def _temporary_state(self, loss: Any) -> Snapshot | None:
+        if not self._temporary:
+            return None
+        if self._code is None:
+            holders = Reachable(self.model, {"loss": loss}).holders
+            self._temporary = {name: each for name, each in self._temporary.items() if each[0] in holders}
+            self._code = {name: holders[name] for name, _ in self._temporary.values()}
+        return Snapshot(self._code)
 
 
-class _Overlay(ChainMap[str, Any]):
-    """Dicts on top of each other; an assignment goes to the one that has the key."""
-
-    def __setitem__(self, key: str, value: Any) -> None:
-        next((each for each in self.maps if key in each), self.maps[-1])[key] = value
-
-
-def _proxy(unit: Unit) -> nn.Module:
-    """Return an object that shares all attributes with the unit's module, and hands its calls to `INTERCEPTOR`."""
-    proxy: nn.Module = object.__new__(_proxy_class(type(unit.module)))  # type: ignore[arg-type]
-    object.__setattr__(proxy, "__dict__", vars(unit.module))
-    object.__setattr__(proxy, "_replayed_unit", unit)
-    return proxy
-
-
-@cache
-def _proxy_class(kind: type) -> Any:
-    def dispatch(unit: Unit, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        interceptor = INTERCEPTOR.get()
-        return function(*args, **kwargs) if interceptor is None else interceptor(unit, function, args, kwargs)
-
-    def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-        return dispatch(self._replayed_unit, self._replayed_unit.call, args, kwargs)
-
-    def forward(self: Any, *args: Any, **kwargs: Any) -> Any:
-        return dispatch(self._replayed_unit, self._replayed_unit.module.forward, args, kwargs)
-
-    forward.__wrapped__ = kind.forward  # type: ignore[attr-defined]  # for callers that inspect its signature
-    members = {"__slots__": ("_replayed_unit",), "__module__": kind.__module__, "__call__": call, "forward": forward}
-    return type(kind)(kind.__name__, (kind,), members)
+def _after_replay(home: Home, before: Tensor | None) -> Tensor | None:
+    """Return what another stage's buffer is after replayed code has assigned to it."""
+    now = home.tensor
+    if now is None or not (before is None or (isinstance(before, Released) and before.shape != now.shape)):
+        return None if now is None else before
+    return release(torch.empty(now.shape, dtype=now.dtype, device="meta"), f"{home.name} is on another stage")

@@ -1,6 +1,6 @@
 """The tape: the structure, shapes and Python values of each event's result, as JSON.
 
-    (hidden, None, 7)   ->   ["tuple", ["tensor", "float32", [8, 128, 768], false, true], null, 7]
+    (hidden, None, 7)   ->   ["tuple", ["tensor", "float32", [8, 128, 768], false], null, 7]
 
 A result that is one of the call's arguments is recorded as such, so in-place operations keep their identity. Classes
 are recorded by name, and looked up only among those that this process has traced.
@@ -9,7 +9,7 @@ are recorded by name, and looked up only among those that this process has trace
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from typing import Any
 
 import torch
@@ -22,26 +22,6 @@ _SEQUENCES: Mapping[str, Callable[[Any], Any]] = {"tuple": tuple, "list": list, 
 _KINDS = {kind: name for name, kind in _SEQUENCES.items()}
 
 Description = Any  # a JSON value
-
-
-def leaves(value: Any) -> Iterator[Any]:
-    """Yield the tensors and other objects in nested tuples, lists, dicts and slices, skipping Python scalars."""
-    if isinstance(value, Tensor):
-        yield value
-    elif isinstance(value, tuple | list):
-        for each in value:
-            yield from leaves(each)
-    elif isinstance(value, dict):
-        yield from leaves(list(value.values()))
-    elif isinstance(value, slice):
-        yield from leaves((value.start, value.stop, value.step))
-    elif not isinstance(value, _SCALARS):
-        yield value
-
-
-def tensors_in(value: Any) -> list[Tensor]:
-    """Return the tensors among the `leaves` of a value."""
-    return [each for each in leaves(value) if isinstance(each, Tensor)]
 
 
 def describe(

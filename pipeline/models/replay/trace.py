@@ -1,132 +1,203 @@
-"""Trace the example in training and in evaluation mode, and derive the `Plan`."""
+"""Trace the example, and derive the `Plan`."""
 
 from __future__ import annotations
 
-import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 import torch
-import torch.utils.checkpoint
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from pipeline.errors import UserError
-from pipeline.models.replay import tape
+from pipeline.models.boundary import Tensors
 from pipeline.models.replay.batch import BatchFormat, Loss, loss_and_metrics
-from pipeline.models.replay.plan import Contents, Origin, Plan
-from pipeline.models.replay.run import END, METADATA, Run, function_name
-from pipeline.models.replay.shell import Shell, Unit
-from pipeline.models.replay.units import alias, copy_modules, find_units, named_state
+from pipeline.models.replay.carried import AttributeWatch, dependencies
+from pipeline.models.replay.intercept import Unit, checkpoint_region
+from pipeline.models.replay.plan import END, Origin, Plan, Span
+from pipeline.models.replay.run import Run
+from pipeline.models.replay.shell import ModuleTree, Shell
+from pipeline.models.replay.trial import Trial
+from pipeline.models.snapshot import Reachable, Snapshot
+from pipeline.models.tensor_access import GRAD_FLAGS, METADATA, function_name, tensors_in
+
+_ESCAPED = "a tensor leaves a layer other than as its result, for example through a hook or a list"
+_CUSTOM = "a custom autograd Function or a backward hook spans them"
+_NUMBERS = ("idx", "index", "_id", "number", "layer")  # endings of the attributes that only number a layer
 
 
 class Tracer(Run):
-    """Computes a whole forward, and records which tensors and weights are read where.
+    """Computes a whole forward in a trial, and records which tensors and weights are read where.
 
     Positions count the units in the order of this trace.
+
+    Args:
+        watched: the full names of the attributes whose reads and writes are to be recorded.
 
     Attributes:
         order: the units in the order of their first calls.
         calls: unit -> the positions at which it is called.
         last_read: origin -> the last position at which such a tensor is read.
-        state_reads: full name of a parameter or buffer -> the positions at which code outside the units reads it.
-        written: the full names of the buffers that such code changes.
-        uncuttable: (a, b) such that there must be no cut after position a and up to b.
+        state_reads: full name of a parameter or buffer -> the positions at which code outside its unit uses it.
+        spans: the positions that must not be separated.
+        signatures: position -> what is computed there, and on which shapes.
+        changed, temporary: as in `Plan`.
     """
 
-    def __init__(self, shell: Shell, plan: Plan) -> None:
-        super().__init__(shell, plan, 0, len(plan.starts))
+    def __init__(self, trial: Trial, plan: Plan, watched: Collection[str] = ()) -> None:
+        self._trial, self._tree = trial, ModuleTree(trial.model, plan)
+        super().__init__(Shell(self._tree, None, trial.conditions.device, trial.compute), plan, range(0))
         self.order: dict[str, int] = {}
         self.calls = defaultdict[str, set[int]](set)
         self.last_read: dict[Origin, int] = {}
         self.state_reads = defaultdict[str, set[int]](set)
-        self.written: set[str] = set()
-        self.uncuttable: set[tuple[int, int]] = set()
-        self._state = {name: (tensor, tensor._version) for name, tensor in named_state(shell.model)}
-        self._names = {id(tensor): name for name, (tensor, _) in reversed(self._state.items())}
+        self.spans: set[Span] = set()
+        self.signatures = defaultdict[int, list[Any]](list)
+        self.changed: dict[str, tuple[str, Any]] = {}
+        self.temporary: dict[str, tuple[str, Any]] = {}
+        self._stop = END + 1
+        self._unit: Unit | None = None  # that is computing
+        self._own: set[int] = set()  # the ids of its state
+        self._watch = AttributeWatch(trial.model, watched, lambda: (self._position, self._unit))
+        self._state = {name: home.tensor for name, home in self._tree.homes.items() if home.tensor is not None}
+        self._names = {id(tensor): name for name, tensor in reversed(self._state.items())}
         self._origins: Any = WeakIdKeyDictionary()  # result of an event -> (origin, whether it had a graph)
         self._escaped: Any = WeakIdKeyDictionary()  # tensor made inside a unit -> its position
-        self._storages: dict[int, int] = {}  # address of a result's storage -> its position
+        self._storages: Any = WeakIdKeyDictionary()  # storage of a result -> its position
         self._derived: Any = WeakIdKeyDictionary()  # untracked tensor with a graph -> the position that it stems from
         self._previous = 0  # the position of the last event
         self._regions: dict[Any, int] = {}  # frame of a torch.utils.checkpoint call -> the position at its start
+        self._outside = Snapshot({})  # the Python state outside the units
+
+    def trace(self, batches: BatchFormat, loss: Loss, example: Tensors) -> Tracer:
+        """Run the forward, and return this tracer."""
+        trial = self._trial
+        holders = trial.probe.reachable.holders
+        before, self._outside = Snapshot(holders), Snapshot(_outside_units(trial.probe.reachable, self._tree))
+        with trial.forward(), self._watch.watching():
+            self(batches, loss, trial.on_device(example))
+        self.changed = before.changes()
+        if self.temporary:
+            lasting = self._outside.changes(Reachable(trial.model, {"loss": loss}).holders)
+            self.temporary = {name: each for name, each in self.temporary.items() if name not in lasting}
+        for name, accesses in self._watch.accesses.items():
+            if name in self._tree.homes:  # a buffer that is assigned anew
+                self.state_reads[name].update(each.position for each in accesses if each.is_write)
+        self._regions, self._state, self._outgoing = {}, {}, {}
+        return self
+
+    def follow_attributes(self) -> None:
+        """Keep together what the watched attributes connect, and send the tensors that they carry to every stage."""
+        for name, accesses in self._watch.accesses.items():
+            spans, is_carried = dependencies(name, [] if name in self._tree.homes else accesses)
+            self.spans.update(spans)
+            if is_carried:
+                self._plan.carried.add(name)
+                for tensor in tensors_in(self._watch.values[name]):
+                    self.last_read.update({self._origins[tensor][0]: END} if tensor in self._origins else {})
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs, name = kwargs or {}, function_name(function)
-        tensors = tape.tensors_in((args, kwargs))
+        tensors = tensors_in((args, kwargs))
         if self._inside:
             return self._inside_unit(name, tensors, lambda: function(*args, **kwargs))
         self._check_escaped(tensors)
-        if name in ("grad", "backward"):  # these walk the graph, which must be on one stage
-            self._forbid(min((self._origins[t][0].position for t in tensors if t in self._origins), default=0))
-        state, events = torch.get_rng_state(), len(self._events)
+        if getattr(function, "__name__", "") in ("grad", "backward"):
+            first = min((self._origins[each][0].position for each in tensors if each in self._origins), default=0)
+            self._forbid(first, "the forward computes gradients, whose graph must be on one stage")
+        state, events = self._random_state(), len(self._events)
         result = super().__torch_function__(function, types, args, kwargs)
+        self._check_registered(name, tensors, result)
         if len(self._events) == events and name not in METADATA:
-            if not torch.equal(state, torch.get_rng_state()):
+            if not all(map(torch.equal, state, self._random_state())):
                 self._plan.random_functions.add(name)
             sources = [self._source_of(tensor) for tensor in tensors if tensor.requires_grad]
-            self._derived.update(dict.fromkeys(tape.tensors_in(result), min(sources)) if sources else {})
+            self._derived.update(dict.fromkeys(tensors_in(result), min(sources)) if sources else {})
         return result
 
+    def _random_state(self) -> list[Tensor]:
+        device = self._shell.device
+        return [torch.get_rng_state(), *([torch.cuda.get_rng_state(device)] if device.type == "cuda" else [])]
+
     def _inside_unit(self, name: str, tensors: Sequence[Tensor], compute: Callable[[], Any]) -> Any:
-        """Note the tensors that reach a unit other than as arguments, for example through a cache or an attribute."""
+        """Note the tensors that reach a unit other than as arguments, for example through a cache or a closure."""
+        reads_values = name not in METADATA and name not in GRAD_FLAGS
         for tensor in tensors:
+            if id(tensor) in self._names and id(tensor) not in self._own and reads_values:
+                self.state_reads[self._names[id(tensor)]].add(self._position)
             if tensor in self._origins:
-                self._read_result(tensor, metadata_only=name in METADATA)
+                self._read_result(tensor, metadata_only=not reads_values)
             elif tensor in self._escaped:
-                self._forbid(self._escaped[tensor])
+                self._forbid(self._escaped[tensor], _ESCAPED)
         result = compute()
-        for tensor in tape.tensors_in(result):
+        self._check_registered(name, tensors, result)
+        for tensor in tensors_in(result):
             if not any(tensor is each for each in tensors) and not self._is_tracked(tensor):
                 self._escaped.setdefault(tensor, self._position)
         return result
 
+    def _check_registered(self, name: str, tensors: Sequence[Tensor], result: Any) -> None:
+        for tensor in tensors:
+            if isinstance(tensor, nn.Parameter) and id(tensor) not in self._names and tensor.requires_grad:
+                known = self._trial.probe.reachable.tensors.get(id(tensor), ("",))[0]
+                if any(each.grad_fn is not None for each in tensors_in(result)) and (known or self._unit is None):
+                    raise _foreign_parameter(known, name if self._unit is None else self._unit.path)
+
     def _check_escaped(self, tensors: Iterable[Tensor]) -> None:
         """Every later stage would run this code too, and lack a tensor that has left a unit unseen."""
         for tensor in tensors:
-            if tensor in self._escaped and tensor not in self._origins:
-                self.uncuttable.add((self._escaped[tensor], END))
+            if tensor in self._escaped and tensor not in self._origins and id(tensor) not in self._names:
+                self.spans.add(Span(self._escaped[tensor], END, _ESCAPED))
 
     def _source_of(self, tensor: Tensor) -> int:
         """Return the position that an untracked tensor with a graph stems from, such as a custom Function's result."""
         if tensor in self._derived:
             return int(self._derived[tensor])
-        return self._storages.get(_address(tensor), self._previous)
+        return int(self._storages.get(_storage(tensor), self._previous))
 
     def _position_of(self, unit: Unit) -> int:
         position = self.order.setdefault(unit.path, len(self.order))
         self.calls[unit.path].add(max(position, self._position))
         return position
 
+    def _advance(self, position: int, arguments: Sequence[Any]) -> None:
+        self.temporary |= self._outside.changes()
+        super()._advance(position, arguments)
+
     def _compute(self, unit: Unit, call: Callable[[], Any]) -> tuple[Any, list[Any], list[Any]]:
         def call_and_watch() -> Any:
             before = _attribute_tensors(unit.module)
+            self._own = {id(each) for each in (*unit.module.parameters(), *unit.module.buffers())}
+            self._unit = unit
             with self:
                 result = call()
+            self._unit = None
             homes = self._plan.attributes.setdefault(unit.path, [])
             after = _attribute_tensors(unit.module).items()
             homes += [home for home, tensor in after if tensor is not before.get(home) and home not in homes]
             return result
 
-        return super()._compute(unit, call_and_watch)
+        found = super()._compute(unit, call_and_watch)
+        self.temporary |= self._outside.changes()
+        return found
 
     def _read(self, tensors: Sequence[Tensor], name: str) -> None:
         self._check_escaped(tensors)
+        unit = self._shell.interceptor.units.get(name) if self._inside else None
+        shapes = [(each.shape, each.dtype, each.requires_grad) for each in tensors]
+        self.signatures[self._position].append((name if unit is None else _signature(unit), shapes))
         for tensor in tensors:
             if id(tensor) in self._names:
                 self.state_reads[self._names[id(tensor)]].add(self._position)
-            elif isinstance(tensor, nn.Parameter) and tensor.requires_grad:
-                raise _foreign_parameter(name)
-            elif tensor.requires_grad and tensor not in self._origins:
-                self._forbid(self._source_of(tensor))
+            elif tensor.requires_grad and tensor not in self._origins and not isinstance(tensor, nn.Parameter):
+                self._forbid(self._source_of(tensor), _CUSTOM)
             if tensor in self._origins:
                 self._read_result(tensor)
-        region = _checkpoint_region()
+        region = checkpoint_region()
         if region is not None:  # its backward runs all of it again
             self._plan.recomputes = True
-            self._forbid(self._regions.setdefault(region, self._position))
+            self._forbid(self._regions.setdefault(region, self._position), "torch.utils.checkpoint spans them")
         self._previous = self._position
 
     def _read_result(self, tensor: Tensor, *, metadata_only: bool = False) -> None:
@@ -134,29 +205,26 @@ class Tracer(Run):
         if not metadata_only:
             self.last_read[origin] = max(self.last_read[origin], self._position)
         if not had_graph and tensor.grad_fn is not None and not tensor._version:  # a custom Function returned it
-            self._forbid(origin.position)
+            self._forbid(origin.position, _CUSTOM)
 
     def _track(self, tensor: Tensor, origin: Origin, *, real: bool = True) -> None:
         super()._track(tensor, origin)
         self._origins[tensor] = origin, tensor.grad_fn is not None
-        self._storages[_address(tensor)] = origin.position
+        self._storages[_storage(tensor)] = origin.position
         self.last_read.setdefault(origin, -1)
 
-    def _forbid(self, since: int) -> None:
+    def _forbid(self, since: int, reason: str) -> None:
         if since < self._position:
-            self.uncuttable.add((since, self._position))
+            self.spans.add(Span(since, self._position, reason))
 
     def _finish(self, result: Any) -> tuple[Tensor, ...]:
-        self._plan.metrics = tuple(loss_and_metrics(result)[1])
-        for name, tensor in named_state(self._shell.model):
-            before, version = self._state.get(name, (None, 0))
-            if tensor is not before or tensor._version != version:
-                self.written.add(name)
+        names = tuple(loss_and_metrics(result)[1])
+        self._plan.metrics = names if self._trial.model.training or not self._plan.metrics else self._plan.metrics
         return super()._finish(result)
 
 
-def _address(tensor: Tensor) -> int:
-    return tensor.untyped_storage().data_ptr() if tensor.layout is torch.strided else id(tensor)
+def _storage(tensor: Tensor) -> object:
+    return tensor.untyped_storage() if tensor.layout is torch.strided else tensor
 
 
 def _attribute_tensors(module: nn.Module) -> dict[tuple[str, str], Tensor]:
@@ -168,126 +236,31 @@ def _attribute_tensors(module: nn.Module) -> dict[tuple[str, str], Tensor]:
     }
 
 
-def _checkpoint_region() -> Any:
-    """Return the frame of the outermost torch.utils.checkpoint call in progress, or None."""
-    frame: Any = sys._getframe()
-    region = None
-    while frame is not None:
-        if (
-            frame.f_code.co_filename == torch.utils.checkpoint.__file__
-            and frame.f_code.co_name != "checkpoint_sequential"
-        ):
-            region = frame
-        frame = frame.f_back
-    return region
+def _outside_units(reachable: Reachable, tree: ModuleTree) -> dict[str, Any]:
+    """Return the holders other than the attributes of units, and torch's own tables in modules."""
+    internal = set(vars(nn.Module()))
+    skipped = {id(vars(part)) for unit in tree.interceptor.units.values() for part in unit.parts}
+    skipped |= {id(vars(part).get(name)) for _, part in reachable.modules.values() for name in internal}
+    return {name: holder for name, holder in reachable.holders.items() if id(holder) not in skipped}
 
 
-def _foreign_parameter(name: str) -> UserError:
+def _signature(unit: Unit) -> Any:
+    """Return what a unit's cost depends on: the classes, shapes and options of its parts, but not its number."""
+
+    def options(part: nn.Module) -> list[Any]:
+        plain = ((key, each) for key, each in vars(part).items() if isinstance(each, bool | int | str | tuple | None))
+        return [(key, each) for key, each in plain if not isinstance(each, int) or not key.endswith(_NUMBERS)]
+
+    def shapes(part: nn.Module) -> list[Any]:
+        tensors = (*part._parameters.values(), *part._buffers.values())
+        return [(each.shape, each.dtype, each.requires_grad) for each in tensors if each is not None]
+
+    return [(type(part), repr(options(part)), shapes(part), len(part._forward_hooks)) for part in unit.parts]
+
+
+def _foreign_parameter(parameter: str, place: str) -> UserError:
     return UserError(
-        f"the forward uses a trainable parameter in {name} that is not registered in the model, or reaches it through "
-        "a global or a closure; use the `model` argument of the loss function, and freeze what is not part of it"
+        f"the forward uses a trainable parameter {f'({parameter}) ' if parameter else ''}in {place} that is not "
+        "registered in the model; use the `model` argument of the loss function, and freeze what is not part of it. "
+        "Closures and globals do not reach the copy that heturun.cut and --launcher threads train"
     )
-
-
-def make_plan(template: nn.Module, batches: BatchFormat, loss: Loss) -> Plan:
-    """Trace throwaway copies of the model, and return the plan."""
-    plan = Plan(find_units(template))
-    trace = partial(_trace, template, plan, batches, loss)
-    tracers = [trace(training=False), trace(training=True)]
-    if plan.random_functions:  # their first calls were not yet events
-        tracers = [trace(training=False), trace(training=True)]
-    order = _merged_order([list(tracer.order) for tracer in tracers])
-    plan.positions = {path: position for position, path in enumerate(order)}
-    calls, reads = defaultdict[str, set[int]](set), defaultdict[str, set[int]](set)
-    uncuttable: set[tuple[int, int]] = set()
-    for tracer in tracers:
-        moved = {-1: -1, 0: 0, END: END} | _running_maximum(tracer.order, plan.positions)
-        for origin, position in tracer.last_read.items():
-            key = origin._replace(position=moved[origin.position])
-            plan.last_read[key] = max(plan.last_read.get(key, -1), moved[position])
-        for found, traced in ((calls, tracer.calls), (reads, tracer.state_reads)):
-            for name, positions in traced.items():
-                found[name].update(moved[position] for position in positions)
-        uncuttable |= {(moved[start], moved[stop]) for start, stop in tracer.uncuttable}
-    uncuttable |= _buffer_spans(template, plan, calls, reads, {name for each in tracers for name in each.written})
-    cuts = [cut for cut in range(1, len(order)) if not any(start < cut <= stop for start, stop in uncuttable)]
-    plan.starts = [0, *cuts]
-    _assign_state(template, plan, calls, reads)
-    return plan
-
-
-def _trace(template: nn.Module, plan: Plan, batches: BatchFormat, loss: Loss, training: bool) -> Tracer:
-    model = copy_modules(template, alias)
-    units = {path: model.get_submodule(path) for path in plan.units}
-    holders = {name: model.get_submodule(name.rpartition(".")[0]) for name, _ in named_state(model)}
-    shell = Shell(template, plan, units, holders, device=torch.device("cpu"))
-    shell.model.train(training)
-    tracer = Tracer(shell, plan)
-    with torch.enable_grad():
-        tracer(batches, loss, tuple(tensor.clone() for tensor in batches.example))
-    return tracer
-
-
-def _merged_order(orders: Sequence[list[str]]) -> list[str]:
-    """Merge the orders of the modes: a unit that only a later one calls goes after its predecessor there."""
-    merged = list(orders[0])
-    for order in orders[1:]:
-        for index, path in enumerate(order):
-            if path not in merged:
-                merged.insert(merged.index(order[index - 1]) + 1 if index else 0, path)
-    return merged
-
-
-def _running_maximum(order: Iterable[str], positions: dict[str, int]) -> dict[int, int]:
-    """Map a trace's positions to those of the plan; like a run's position, they never decrease."""
-    moved, latest = {}, 0
-    for index, path in enumerate(order):
-        moved[index] = latest = max(latest, positions[path])
-    return moved
-
-
-def _buffer_spans(
-    template: nn.Module, plan: Plan, calls: dict[str, set[int]], reads: dict[str, set[int]], written: set[str]
-) -> set[tuple[int, int]]:
-    """Return the ranges that must stay in one block, because a persistent buffer cannot live in two."""
-    uses = defaultdict[int, set[int]](set)
-    for path, positions in calls.items():
-        for _, tensor in named_state(template.get_submodule(path)):
-            uses[id(tensor)] |= positions
-    state = dict(named_state(template))
-    for name, positions in reads.items():
-        if id(state[name]) in uses or name in written:
-            uses[id(state[name])] |= positions
-    parameters = {id(parameter) for parameter in template.parameters()}
-    return {(min(each), max(each)) for key, each in uses.items() if key not in parameters}
-
-
-def _assign_state(template: nn.Module, plan: Plan, calls: dict[str, set[int]], reads: dict[str, set[int]]) -> None:
-    """Give every unit, parameter and persistent buffer to the blocks that use it; what is unused joins a neighbour."""
-
-    def blocks_of(positions: Iterable[int]) -> list[int]:
-        return sorted({sum(start <= position for start in plan.starts) - 1 for position in positions})
-
-    units: list[list[str]] = [[] for _ in plan.starts]
-    holders = defaultdict[int, set[int]](set)  # id of a tensor -> the blocks that have it
-    blocks = [0]
-    for path in plan.units:
-        blocks = blocks_of(calls[path]) if path in calls else blocks[:1]
-        for block in blocks:
-            units[block].append(path)
-            for _, tensor in named_state(template.get_submodule(path)):
-                holders[id(tensor)].add(block)
-    state, readers = dict(named_state(template)), {}
-    for name, positions in reads.items():
-        readers[id(state[name])] = blocks_of(positions)
-        if len(readers[id(state[name])]) > 1 and not isinstance(state[name], nn.Parameter):
-            readers[id(state[name])] = [0]
-            plan.shared_buffers.append(name)
-    inside = {id(part) for path in plan.units for part in template.get_submodule(path).modules()}
-    tensors: list[list[str]] = [[] for _ in plan.starts]
-    for name, tensor in state.items():
-        loose = id(template.get_submodule(name.rpartition(".")[0])) not in inside
-        unread = sorted(holders[id(tensor)])[:1] or [0] if loose else []
-        for block in readers.get(id(tensor), unread):
-            tensors[block].append(name)
-    plan.contents = [Contents(tuple(paths), tuple(names)) for paths, names in zip(units, tensors, strict=True)]

@@ -1,4 +1,4 @@
-"""Find a model's units, and copy its module tree without copying its weights."""
+"""Find a model's units and its state, and copy its module tree without copying its weights."""
 
 from __future__ import annotations
 
@@ -11,43 +11,88 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from pipeline.errors import UserError
+from pipeline.models.tensor_access import views_of_others
 
 _LISTS = (nn.ModuleList, nn.Sequential, nn.ModuleDict)
-_NOT_CALLABLE = (nn.ParameterList, nn.ParameterDict)
+_NOT_UNITS = (nn.ParameterList, nn.ParameterDict, torch.jit.ScriptModule)
+LEVEL_SHARE, SPLIT_SHARE = 0.4, 0.1  # of all parameters: if one level has the first, those above the second are split
+
+COPY_REMEDY = (
+    "heturun.cut and --launcher threads train a copy, so give fit the module itself, with a process per worker"
+)
 
 Memo = dict[int, Any]  # id of an original -> its replacement, as `copy.deepcopy` takes it
+Found = list[tuple[str, nn.Module]]
 
 
-def find_units(model: nn.Module) -> list[str]:
+def find_units(model: nn.Module, *, levels: bool = True) -> list[str]:
     """Return the paths of the units in the order of definition; a module with several paths appears once.
 
     Units are the submodules with state that are members of a module list, or that contain no such list. One that has
     most of the model's parameters is split further, unless it is one of several layers of its class.
+
+    Args:
+        levels: also split large levels of layers, as in Swin, ConvNeXt and U-Nets.
     """
     found, total = list(_units_below(model, "")), _size(model)
     while found:
         path, largest = max(found, key=lambda unit: _size(unit[1]))
-        inner = list(_units_below(largest, f"{path}."))
         has_peers = any(type(other) is type(largest) and other is not largest for _, other in found)
-        if not inner or has_peers or 2 * _size(largest) <= total:
+        if has_peers or 2 * _size(largest) <= total or not _split(found, path, largest):
             break
-        index = found.index((path, largest))
-        found[index : index + 1] = inner
+    share = LEVEL_SHARE
+    while levels and (large := [each for each in found if _size(each[1]) >= share * total and _is_level(each[1])]):
+        if not sum(_split(found, *each) for each in large):
+            break
+        share = SPLIT_SHARE
     paths: dict[int, str] = {}
     for path, module in found:
         paths.setdefault(id(module), path)
     return list(paths.values())
 
 
+def _split(found: Found, path: str, module: nn.Module) -> bool:
+    """Replace a unit by those below it, and return whether it has any."""
+    inner = [] if _has_backward_hooks(module) else list(_units_below(module, f"{path}."))
+    index = found.index((path, module))
+    found[index : index + 1] = inner or [(path, module)]
+    return bool(inner)
+
+
+def _is_level(module: nn.Module) -> bool:
+    """Whether a module holds a list of layers of one class. Which experts of a list are called depends on the data."""
+    for path, part in module.named_modules():
+        if isinstance(part, nn.ModuleList | nn.Sequential) and "expert" not in path.lower():
+            layers = [each for each in part if each is not None and _has_state(each)]
+            if len({type(each) for each in layers}) == 1 and len(layers) >= (2 if layers[0]._modules else 3):
+                return True
+    return False
+
+
 def _units_below(module: nn.Module, prefix: str) -> Iterator[tuple[str, nn.Module]]:
     for name, child in module._modules.items():
-        if child is None or isinstance(child, _NOT_CALLABLE) or not any(map(own_state, child.modules())):
+        if child is None or isinstance(child, _NOT_UNITS) or not _has_state(child):
             continue
         holds_list = any(isinstance(part, _LISTS) and len(part) > 1 for part in child.modules())
-        if isinstance(child, _LISTS) or (holds_list and not isinstance(module, _LISTS)):
+        is_container = isinstance(child, _LISTS) or (holds_list and not isinstance(module, _LISTS))
+        if is_container and not _has_backward_hooks(child):
             yield from _units_below(child, f"{prefix}{name}.")
         else:
             yield prefix + name, child
+
+
+def _has_state(module: nn.Module) -> bool:
+    return any(map(own_state, module.modules()))
+
+
+def _has_backward_hooks(module: nn.Module) -> bool:
+    """Whether hooks need the gradients of a module's inputs and outputs together, so that it must stay whole."""
+    return bool(module._backward_hooks or module._backward_pre_hooks)
+
+
+def has_extra_state(module: nn.Module) -> bool:
+    """Whether a module adds to its state dict by `get_extra_state`."""
+    return type(module).get_extra_state is not nn.Module.get_extra_state
 
 
 def _size(module: nn.Module) -> int:
@@ -66,30 +111,38 @@ def named_state(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
         yield from ((f"{path}.{name}".lstrip("."), tensor) for name, tensor in own_state(module).items())
 
 
-def alias(tensor: Tensor, values: Tensor | None = None) -> Tensor:
-    """Return a new parameter over a parameter's memory, or a copy of any other tensor, which a forward may change.
+def held_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
+    """Yield all parameters, buffers and plain tensor attributes, under each of their full names."""
+    for path, module in model.named_modules(remove_duplicate=False):
+        for name, value in (*vars(module).items(), *module._parameters.items(), *module._buffers.items()):
+            if isinstance(value, Tensor):
+                yield f"{path}.{name}".lstrip("."), value
 
-    The result is on the CPU. With `values`, it has those instead of the tensor's own.
-    """
-    values = tensor if values is None else values
+
+def alias(tensor: Tensor) -> Tensor:
+    """Return a new parameter over a parameter's memory, or a copy of any other tensor, which a forward may change."""
     if not isinstance(tensor, nn.Parameter):
-        return values.detach().to("cpu", copy=True)
-    twin = nn.Parameter(values.data.cpu(), tensor.requires_grad)
+        return tensor.detach().clone()
+    if tensor.is_meta:  # it may be released
+        return nn.Parameter(torch.empty(tensor.shape, dtype=tensor.dtype, device="meta"), tensor.requires_grad)
+    twin = nn.Parameter(tensor.data, tensor.requires_grad)
     vars(twin).update(vars(tensor))
     for hook in (tensor._backward_hooks or {}).values():
         twin.register_hook(hook)  # type: ignore[no-untyped-call]
+    for hook in (tensor._post_accumulate_grad_hooks or {}).values():
+        twin.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
     return twin
 
 
-def copy_modules(module: nn.Module, replace: Callable[[Tensor], Tensor], memo: Memo | None = None) -> nn.Module:
-    """Deep-copy a module tree, with `replace(tensor)` for each of its tensors that is not in `memo`.
+def copy_modules(module: nn.Module, replace: Callable[[Tensor], Tensor] = alias) -> nn.Module:
+    """Deep-copy a module tree, with `replace(tensor)` for each of its tensors.
 
     Hugging Face configs stay shared, as they are between the layers of the original.
 
     Raises:
         UserError: the module cannot be copied.
     """
-    memo = {} if memo is None else memo
+    memo: Memo = {}
     for part in module.modules():
         for value in (*part._parameters.values(), *part._buffers.values(), *vars(part).values()):
             if isinstance(value, Tensor) and id(value) not in memo:
@@ -97,28 +150,33 @@ def copy_modules(module: nn.Module, replace: Callable[[Tensor], Tensor], memo: M
         if "config" in vars(part):
             memo.setdefault(id(part.config), part.config)
     try:
-        return copy.deepcopy(module, dict(memo))
+        return copy.deepcopy(module, memo)
     except (TypeError, RuntimeError, copy.Error) as error:
         raise UserError(
-            f"{type(module).__name__} cannot be copied ({error}); keep files and locks out of the model's attributes"
+            f"{type(module).__name__} cannot be copied ({str(error).splitlines()[0]:.100}); {COPY_REMEDY}"
         ) from None
 
 
 def check_is_cuttable(model: nn.Module) -> None:
     """Raise `UserError` for the kinds of model that replay cannot serve."""
-    if not isinstance(model, nn.Module):
-        raise UserError(f"the model is a {type(model).__name__}; expected a torch.nn.Module")
     for path, module in model.named_modules():
         if isinstance(module, torch.jit.ScriptModule):
             raise UserError(f"{path or 'the model'} is TorchScript, which cannot be cut; give the plain nn.Module")
-    first: dict[int, tuple[str, Tensor]] = {}
     for name, tensor in named_state(model):
         if is_lazy(tensor):
             raise UserError(f"{name} has no shape yet; run one forward of the model before it is cut")
-        if tensor.requires_grad and not tensor.is_meta and tensor.numel():
-            other, same = first.setdefault(tensor.data_ptr(), (name, tensor))
-            if same is not tensor:
-                raise UserError(
-                    f"{other} and {name} are two Parameters over the same memory; tie them with `b.weight = a.weight`, "
-                    "or give each a copy with .clone()"
-                )
+
+
+def check_is_module(model: nn.Module) -> None:
+    """Raise `UserError` unless this is a module whose parameters can be laid out in a stage's buffer."""
+    if not isinstance(model, nn.Module):
+        raise UserError(f"the model is a {type(model).__name__}; expected a torch.nn.Module")
+    views = {id(view) for view, _ in views_of_others(model.parameters())}
+    first: dict[int, str] = {}
+    for name, tensor in model.named_parameters():
+        is_trained = not is_lazy(tensor) and tensor.requires_grad and not tensor.is_meta and tensor.numel()
+        if is_trained and id(tensor) not in views and first.setdefault(tensor.data_ptr(), name) != name:
+            raise UserError(
+                f"{first[tensor.data_ptr()]} and {name} are two Parameters over parts of the same memory; slice one "
+                "in the forward, or give each a copy with .clone()"
+            )

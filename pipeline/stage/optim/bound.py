@@ -1,7 +1,7 @@
-"""An optimiser that was built on other parameter objects than the leaves that a stage trains.
+"""A user's optimiser, which may have been built on the whole model, or on the original of a copy.
 
     between steps    param_groups: the user's parameters, all of them       state[user's parameter]
-    during step()    param_groups: the newest leaves of this stage          state[leaf]
+    during step()    param_groups: the parameters of this stage             state[stage's parameter]
 
 So the object stays a normal torch optimiser: its owner may change, add or save groups, and use it again afterwards.
 """
@@ -77,19 +77,19 @@ class BoundOptimizer:
         if self.lr_factors is not None:
             for group, factor in zip(self.optimizer.param_groups, self.lr_factors, strict=True):
                 group["lr"] = learning_rate * factor
-        gradients, version = weights.all_gradients(), weights.newest
-        for leaf, gradient in zip(version.leaves, gradients, strict=True):
-            leaf.grad = gradient
+        weights.all_gradients()
+        weights.reach()
+        weights.lend_gradients()
         try:
-            with self._holding(version.leaves):
+            with self._holding(weights.parameters), weights.stepping():
                 self.optimizer.step()
         except (AssertionError, RuntimeError, TypeError, ValueError) as error:
             if "closure" in str(error).lower():
                 raise needs_closure(self.optimizer) from error
             raise
-        for leaf in version.leaves:
-            leaf.grad = None
-        weights.reclaim(version)  # hand-written optimisers assign to `parameter.data`
+        for parameter in weights.parameters:
+            parameter.grad = None
+        weights.reclaim()  # hand-written optimisers assign to `parameter.data`
 
     @contextmanager
     def _holding(self, leaves: Sequence[Tensor]) -> Iterator[None]:

@@ -68,7 +68,7 @@ class PluginOptimizer:
 
     def bind(self, weights: Weights) -> BoundOptimizer:
         """Build the optimiser on the stage's weights."""
-        leaves, learning_rate = weights.newest.leaves, self._settings.learning_rate
+        leaves, learning_rate = weights.parameters, self._settings.learning_rate
         named = [(slot.name, leaf) for slot, leaf in zip(weights.slots, leaves, strict=True)]
         optimizer = self._build(named or [("weight", nn.Parameter(torch.zeros(1, 1)))])  # torch refuses an empty list
         knows_rate = isinstance(learning_rate, Default) or self._arguments.keys() & ARGUMENTS["learning_rate"]

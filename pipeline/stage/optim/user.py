@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Collection
+from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
@@ -12,6 +13,8 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from pipeline.core.options.flags import option
 from pipeline.core.plugins import PLUGIN_SYNTAX
 from pipeline.errors import UserError
+from pipeline.models.forward_code import sets_requires_grad
+from pipeline.models.snapshot import Reachable
 from pipeline.stage.optim.bound import BoundOptimizer
 from pipeline.stage.optim.checks import check_optimizer
 from pipeline.stage.optim.copies import copy_optimizer
@@ -50,12 +53,26 @@ class UserOptimizer:
                 f"an optimiser object needs the nn.Module that it was built on, and the model is a "
                 f"{type(model).__name__}; give the module, or --optimizer {PLUGIN_SYNTAX}"
             )
-        self.optimizer, self.scheduler = optimizer, scheduler
-        self._parameters = dict(model.named_parameters(remove_duplicate=False))
-        self._check_parameters()
+        self.optimizer, self.scheduler, self._model = optimizer, scheduler, model
+        self._known: set[nn.Parameter] = set()
+        self.find_parameters()
 
-    def _check_parameters(self) -> None:
-        known = set(self._parameters.values())
+    @property
+    def may_unfreeze(self) -> bool:
+        """Whether a hook of the optimiser may set `requires_grad`."""
+        return any(map(sets_requires_grad, (hook for hooks in self._hooks().values() for hook in hooks.values())))
+
+    def _hooks(self) -> dict[str, Any]:
+        return {name: each for name, each in vars(self.optimizer).items() if name.endswith("_hooks") and each}
+
+    def find_parameters(self) -> None:
+        """Note the model's present parameters.
+
+        Raises:
+            UserError: the optimiser has one that the model does not have, and did not have before.
+        """
+        self._parameters = dict(self._model.named_parameters(remove_duplicate=False))
+        known = self._known = self._known | set(self._parameters.values())
         for number, group in enumerate(self.optimizer.param_groups):
             foreign = next((each for each in group["params"] if each not in known), None)
             if foreign is not None:
@@ -66,10 +83,24 @@ class UserOptimizer:
                 )
 
     def copy(self) -> UserOptimizer:
-        """Return a copy with its own optimiser and scheduler, for one of several workers in a process."""
+        """Return a copy with its own optimiser and scheduler, for one of several workers in a process.
+
+        Raises:
+            UserError: a hook of the optimiser refers to the model, which such a worker does not train.
+        """
+        self._check_hooks_need_no_model()
         twin = copy.copy(self)
         twin.optimizer, twin.scheduler = copy_optimizer(self.optimizer, self.scheduler)
         return twin
+
+    def _check_hooks_need_no_model(self) -> None:
+        reached = Reachable(None, self._hooks())
+        for name, part in (*self._model.named_modules(), *self._model.named_buffers(), *self._parameters.items()):
+            if id(part) in reached.modules or id(part) in reached.tensors:
+                raise UserError(
+                    f"a hook of {type(self.optimizer).__name__} refers to {name or 'the model'}, but workers that are "
+                    "threads train copies of the model; leave out --launcher threads"
+                )
 
     def bind(self, weights: Weights) -> BoundOptimizer:
         """Match a stage's weights with the optimiser's parameters by name, and free the state of other stages'."""

@@ -22,6 +22,7 @@ from pipeline.cluster.malloc_tuning import FRAGMENTATION_HEADROOM, give_back_fre
 from pipeline.cluster.world import World
 from pipeline.core.io.formatting import human_bytes, numeric_table
 from pipeline.core.log import STDOUT, get_logger
+from pipeline.core.startup import startup_phase
 from pipeline.errors import UserError, attempt
 from pipeline.models.profile_file import BlockCost
 from pipeline.models.profiler import block_sizes, blocks_and_sizes, extrapolated_sizes, guessed_sizes, tied_size
@@ -62,7 +63,7 @@ def log_memory_estimate(
     Raises:
         UserError: the workers on this host need more than it has.
     """
-    costs, by = _costs(plan.settings, task, profile)
+    costs, by = _costs(plan.settings, task, profile, world.device)
     found = estimate_workers(plan, task, costs)
     logger.info(f"memory per stage, above that of an idle process, {by}:\n{memory_table(found)}")
     if world.device.type == "cpu":
@@ -107,7 +108,7 @@ def _check_unmeasured(plan: RunPlan, task: Task, world: World) -> list[WorkerMem
         return at_most
     at_least = estimate_workers(plan, task, [replace(cost, activation_bytes=None) for cost in guessed])
     check_fits(at_least, world)
-    sizes = _by_shapes(settings, task)
+    sizes = _by_shapes(settings, task, world.device)
     if sizes is None:
         return at_least
     found = estimate_workers(plan, task, sizes)
@@ -138,21 +139,39 @@ def _measured(profile: ProfileCache) -> Sequence[BlockCost] | None:
     return costs if costs and all(cost.activation_bytes is not None for cost in costs) else None
 
 
-def _by_shapes(settings: Settings, task: Task) -> Sequence[BlockCost] | None:
+def _by_shapes(settings: Settings, task: Task, device: torch.device) -> Sequence[BlockCost] | None:
     """Trace the blocks' sizes from shapes, without a loss that depends on values; None if the model itself does."""
     batch = microbatch_size(settings)
     if isinstance(task.model, CutModel):  # its tape has values
-        return extrapolated_sizes(task.model, batch=batch, autocast=AMP[settings.amp])
+        return _of_cut_model(task.model, batch, AMP[settings.amp], device)
     sizes = partial(block_sizes, task.model, batch=batch, autocast=AMP[settings.amp])
     return sizes(loss=task.first_loss(batch, torch.device("cpu"))) or sizes()
 
 
-def _costs(settings: Settings, task: Task, profile: ProfileCache) -> tuple[Sequence[BlockCost], str]:
+def _of_cut_model(
+    model: CutModel, batch: int, autocast: torch.dtype | None, device: torch.device
+) -> Sequence[BlockCost] | None:
+    """Measure the sizes on a few samples, layer by layer even if the model trains as one block."""
+    blocks = model.in_blocks()
+    if blocks is None:
+        return None
+    with startup_phase("measuring the memory of the blocks"):
+        sizes = attempt(lambda: extrapolated_sizes(blocks, batch=batch, autocast=autocast, device=device))
+    if isinstance(sizes, UserError) or len(sizes) == len(model.blocks):
+        return None if isinstance(sizes, UserError) else sizes
+    (whole,) = guessed_sizes(model, batch=batch)
+    kept, more = sum(each.activation_bytes or 0 for each in sizes), max(each.workspace_bytes or 0 for each in sizes)
+    return [replace(whole, activation_bytes=kept, workspace_bytes=more, output_bytes=sizes[-1].output_bytes)]
+
+
+def _costs(
+    settings: Settings, task: Task, profile: ProfileCache, device: torch.device
+) -> tuple[Sequence[BlockCost], str]:
     """Return the blocks' sizes, and a description of their source."""
     costs = _measured(profile)
     if costs is not None:
         return costs, f"as measured in {settings.profile}"
-    sizes = _by_shapes(settings, task)
+    sizes = _by_shapes(settings, task, device)
     if sizes is not None:
         return sizes, "by the shapes of tensors"
     plain = [BlockCost(name, 0.0, 0.0, 0, size) for name, size in blocks_and_sizes(task.model)]

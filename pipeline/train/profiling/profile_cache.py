@@ -2,28 +2,35 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import torch
 
+from pipeline.errors import UserError
 from pipeline.models.profile_file import BlockCost, Profile
 from pipeline.models.profiler import load_profile
+from pipeline.models.replay.cut import CutModel
 from pipeline.settings import Settings
 from pipeline.train.plan import AMP, Task, microbatch_size
 
 
 class ProfileCache:
-    """The block costs of a task on one device, from --profile; `path` is None without that option."""
+    """The block costs of a task on one device, from --profile; `path` is None without that option.
+
+    Attributes:
+        model: whose blocks the profile has: the task's model, or the same with each level of layers as one block.
+    """
 
     def __init__(self, settings: Settings, task: Task, device: torch.device) -> None:
         self.path = Path(settings.profile) if settings.profile else None
-        self._settings, self._model, self._device = settings, task.model, device
+        self._settings, self._task, self.model, self._device = settings, task, task.model, device
         self._profile: Profile | None = None
 
     def costs(self) -> tuple[BlockCost, ...] | None:
-        """Return the cost of every block, or None while the file does not exist; raises as `read`."""
+        """Return the cost of every block, or None if the file is missing or has whole levels; raises as `read`."""
         profile = self.read()
-        return None if profile is None else profile.costs
+        return None if profile is None or self.model is not self._task.model else profile.costs
 
     def read(self) -> Profile | None:
         """Return the profile with this device first, or None while the file does not exist.
@@ -33,5 +40,12 @@ class ProfileCache:
         """
         if self._profile is None and self.path is not None and self.path.exists():
             batch, autocast = microbatch_size(self._settings), AMP[self._settings.amp]
-            self._profile = load_profile(self.path, self._model, batch=batch, device=self._device, autocast=autocast)
+            load = partial(load_profile, self.path, batch=batch, device=self._device, autocast=autocast)
+            try:
+                self._profile = load(self.model)
+            except UserError:
+                coarse = self.model.with_whole_levels() if isinstance(self.model, CutModel) else None
+                if coarse is None:
+                    raise
+                self._profile, self.model = load(coarse), coarse
         return self._profile

@@ -232,9 +232,6 @@ def test_mistakes_in_the_loop_are_named():
         loop.pipe.step(pad(ROWS[:8]) | {"labels": pad(ROWS[:4])["labels"]})
     with pytest.raises(UserError, match="stream without a length"):
         loop.pipe.batches(Endless())
-    loop.model.layers[0].requires_grad_(False)
-    with pytest.raises(UserError, match=r"requires_grad of layers\.0\.0\.weight has changed"):
-        loop.train()
     loop.pipe.close()
     with pytest.raises(UserError, match="is closed"):
         loop.pipe.evaluate(HELD_OUT)

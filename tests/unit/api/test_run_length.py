@@ -14,12 +14,11 @@ from torch.utils.data import default_collate
 
 import heturun
 from pipeline.api.options import resolve_options
-from pipeline.api.task import make_task
 from pipeline.data.epochs import DataPosition
 from pipeline.data.sampler import TrainSampler, interleaved_sampler
 from tests.conftest import ROOT
 from tests.helpers.short_batch_script import Endless, InOrder, Net, batches, mean_loss, plain_loop, samples, sgd
-from tests.helpers.threaded_jobs import train_in_threads
+from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
 
 SGD = {"optimizer": "sgd", "learning_rate": 0.1, "momentum": 0.9}
 
@@ -129,7 +128,7 @@ def train_threads(size, *, stages, pipelines, **options):
             weights.update({k.removeprefix("model."): v.clone() for k, v in trainer.stage.model_state().items()})
 
     with mock.patch("pipeline.train.run.write_trace", collect):
-        task = make_task(Net(), InOrder(size), settings, loss=mean_loss)
+        task = task_for_threads(Net(), InOrder(size), settings, loss=mean_loss)
         train_in_threads(settings, task, stages=stages, pipelines=pipelines)
     return steps, weights | {"head.weight": weights["embed.weight"]}
 

@@ -104,20 +104,24 @@ def test_only_the_tensors_that_are_still_needed_cross_a_cut():
 def counting_calls(model, x):
     """Depends on a Python counter inside a layer, which a stage that skips the layer cannot know."""
     for layer in model.layers:
-        x = layer(x) * (1 + model.layers[0].calls)
+        x = layer(x) * (1 + len(model.layers[0].calls))
     return x
 
 
 class Counting(nn.Linear):
-    calls = 0
+    def __init__(self, *sizes):
+        super().__init__(*sizes)
+        self.calls = []
 
     def forward(self, x):
-        self.calls += 1
+        self.calls.append(1)
         return super().forward(x)
 
 
 def test_cut_rejects_a_model_whose_split_loss_differs():
-    with pytest.raises(UserError, match=r"Stack cannot be cut: in stages its training loss is .* instead of"):
+    with pytest.raises(
+        UserError, match=r"Stack cannot be cut: in stages its training loss is .* changes layers.0.calls"
+    ):
         cut(Stack(counting_calls, Counting), vectors(2, False))
 
 

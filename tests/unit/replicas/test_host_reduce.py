@@ -214,9 +214,9 @@ def reducers_of(job, models):
 
 
 def backward(weights, loss):
-    weights.lend_gradients(weights.newest)
+    weights.lend_gradients()
     loss.backward()
-    weights.collect_gradients(weights.newest)
+    weights.collect_gradients()
 
 
 @pytest.mark.parametrize("microbatches", [1, 3])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from unittest.mock import Mock
 
 import torch
 from torch import Tensor, nn
@@ -24,7 +25,7 @@ class Counted(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.ones(1))
-        self.between: Callable[[], object] = lambda: None
+        self.between = Mock()  # not plain state, which a recomputation would see as its forward did
         for name in ("before", "after"):
             self.register_buffer(name, torch.zeros(1))
 
@@ -61,7 +62,7 @@ def concurrent_snapshot(module: Counted, stage: Stage, act: Callable[[], object]
             copied.wait(OVERTAKE_S)
 
     with ThreadPoolExecutor(1) as pool:
-        module.between = between
+        module.between.side_effect = between
         act()
         return copy[0].result(SOON_S)
 

@@ -269,7 +269,7 @@ def one_block_each(model):
     [
         *("three_users", "crossing", "frozen", "unused_tie", "in_place", "nests", "ignored_output", "late"),
         *("unfreezing", "sparse", "gradient_hook", "in_eval_mode", "keeps_a_norm_frozen", "closure"),
-        *("max_norm", "recurrent"),
+        *("max_norm", "recurrent", "kept_reference"),
     ],
 )
 def test_a_model_trains_as_in_a_plain_loop(name, cut):
@@ -439,7 +439,6 @@ def test_models_that_cannot_be_partitioned_are_rejected(name, expected):
 @pytest.mark.parametrize(
     ("name", "counts", "expected"),
     [
-        ("kept_reference", (3,), "uses 1.weight through a reference that it has kept"),
         ("thawed_by_another", (3,), "1.weight was frozen when training began"),
     ],
 )

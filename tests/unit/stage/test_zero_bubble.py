@@ -131,9 +131,8 @@ class Watching(NoReducer):
 
     def __init__(self, weights):
         self._weights, self._early = weights, None
-        weights.on_new_leaf(
-            lambda slot, leaf: leaf.register_post_accumulate_grad_hook(lambda _: self._take(slot, leaf))
-        )
+        for slot in range(len(weights.slots)):
+            weights.on_gradient(slot, lambda parameter, slot=slot: self._take(slot, parameter))
 
     def _take(self, slot, leaf):
         if self._early is not None:

@@ -18,14 +18,13 @@ from torch.optim import lr_scheduler as schedulers
 
 import heturun
 from pipeline.api.options import resolve_options
-from pipeline.api.task import make_task
 from pipeline.datasets import streams
 from pipeline.errors import UserError
 from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train import data_check
 from pipeline.train.checkpointing import dcp, manifest, selection
 from tests.conftest import thorough
-from tests.helpers.threaded_jobs import train_in_threads
+from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
 from tests.helpers.tiny_task import without_plots
 
 X, Y = torch.randn(32, 4, generator=torch.Generator().manual_seed(0)), torch.arange(32) % 3
@@ -205,7 +204,7 @@ def test_keep_every_spares_checkpoints_also_from_later_jobs():
 
 def in_threads(model, data, user=None, *, pipelines=2, **options):
     settings = resolve_options({"batch_size": 4, "device": "cpu", "pipeline": "dp", **options}, []).settings
-    train_in_threads(settings, replace(make_task(model, data, settings), optimizer=user), pipelines=pipelines)
+    train_in_threads(settings, replace(task_for_threads(model, data, settings), optimizer=user), pipelines=pipelines)
 
 
 def test_replicas_keep_their_part_of_a_spared_checkpoint_and_survive_its_damage(capsys):

@@ -13,7 +13,6 @@ from torch import nn
 
 import heturun
 from pipeline.api.options import resolve_options
-from pipeline.api.task import make_task
 from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.models.hidden_matrices import hidden_matrices
@@ -29,7 +28,7 @@ from pipeline.transport.local import local_transports
 from tests.conftest import thorough
 from tests.helpers import pipeline_harness as harness
 from tests.helpers.model_families import FAMILIES
-from tests.helpers.threaded_jobs import train_in_threads
+from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
 from tests.helpers.tiny_task import tiny_task, without_plots
 
 UPDATES, RATE, DECAY = 6, 0.02, 0.1
@@ -102,7 +101,7 @@ def fit(folder, model, **options):
 def fit_in_threads(folder, monkeypatch, *, partition, pipelines=1, **options):
     """Return the trainers in the order of their ranks."""
     settings = resolve_options(OPTIONS | {"out": folder / "out", "partition": partition} | options, []).settings
-    task, trainers, run = make_task(Net(), DATA * pipelines, settings), [], trainer.Trainer.run
+    task, trainers, run = task_for_threads(Net(), DATA * pipelines, settings), [], trainer.Trainer.run
     with monkeypatch.context() as patch:
         patch.setattr(trainer.Trainer, "run", lambda self: (trainers.append(self), run(self)))
         train_in_threads(settings, task, pipelines=pipelines, stages=partition.count(",") + 1)

@@ -1,0 +1,56 @@
+"""Put a user's model in training mode, and keep the choices of its owner."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from torch import nn
+
+
+def enter_training_mode(model: nn.Module) -> None:
+    """Call `model.train()`. If the model is in that mode already, parts that were set to `eval()` stay so.
+
+    The parts of a pretrained model do not: `from_pretrained` returns them in evaluation mode.
+    """
+    kept = list(_set_to_eval(model)) if model.training else []
+    model.train()
+    for part in kept:
+        part.training = False
+
+
+def _set_to_eval(module: nn.Module) -> Iterator[nn.Module]:
+    if module.training:
+        for child in module.children():
+            yield from _set_to_eval(child)
+    elif not any(map(_is_pretrained, module.modules())):
+        yield from (part for part in module.modules() if not part.training)
+
+
+def _is_pretrained(module: nn.Module) -> bool:
+    kind = type(module)
+    loads_itself = hasattr(kind, "from_pretrained") and not issubclass(kind, nn.Embedding | nn.EmbeddingBag)
+    return loads_itself or kind.__module__.startswith(("transformers.", "diffusers."))
+
+
+def saved_modes(model: nn.Module) -> Callable[[], None]:
+    """Return a function that gives every module its present mode again."""
+    modes = [(part, part.training) for part in model.modules()]
+
+    def restore() -> None:
+        for part, training in modes:
+            if part.training != training:
+                part.training = training
+
+    return restore
+
+
+@contextmanager
+def training_mode(model: nn.Module) -> Iterator[None]:
+    """Run the body after `enter_training_mode`, and restore all modes afterwards."""
+    restore = saved_modes(model)
+    try:
+        enter_training_mode(model)
+        yield
+    finally:
+        restore()

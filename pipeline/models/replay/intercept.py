@@ -1,0 +1,150 @@
+"""Intercept the calls of a model's units for the length of one forward, and seed each unit.
+
+The modules stay the user's own. Nothing of an interception is in them between two forwards, or while they compute.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache, partial
+from typing import Any
+
+import torch
+import torch.utils.checkpoint
+from torch import nn
+
+Handler = Callable[["Unit", Callable[..., Any], Any, Any], Any]  # (unit, function, args, kwargs) -> result
+Compute = Callable[["Unit", Callable[[], Any]], Any]  # runs a unit's call, and may act before and after it
+_CALL = "_compiled_call_impl"  # torch.nn.Module.__call__ prefers this attribute of an instance
+_OWN_CALL = "_intercepted_call"  # its counterpart for a class with a `__call__` of its own
+_ABSENT = object()
+
+
+class Unit:
+    """A submodule that is never split.
+
+    Attributes:
+        parts: all of its submodules, and itself.
+        call: `module`, or its compiled form.
+    """
+
+    def __init__(self, path: str, module: nn.Module, dispatch: Callable[..., Any]) -> None:
+        self.path, self.module, self.parts = path, module, tuple(module.modules())
+        self.call: Callable[..., Any] = module
+        self._call, self._forward = partial(dispatch, self, False), partial(dispatch, self, True)
+        self._own: list[tuple[str, Any, Any]] = []  # (attribute, ours, what the module had)
+        self._class: Any = type(module)
+
+    def intercept(self) -> None:
+        module, attributes = self.module, vars(self.module)
+        vars(self._forward)["__wrapped__"] = module.forward  # for callers that inspect its signature
+        self._class = type(module)
+        has_own_call = (
+            self._class.__call__ is not nn.Module.__call__
+        )  # transformers' layers checkpoint themselves there
+        overrides = ((_OWN_CALL if has_own_call else _CALL, self._call), ("forward", self._forward))
+        self._own = [(name, ours, attributes.get(name, _ABSENT)) for name, ours in overrides]
+        attributes.update(overrides)
+        if has_own_call:
+            object.__setattr__(module, "__class__", _intercepted_class(self._class))
+
+    def restore(self) -> None:
+        attributes = vars(self.module)
+        for name, ours, own in self._own:
+            if attributes.get(name) is ours:  # else the model's code has replaced it meanwhile
+                attributes.pop(name) if own is _ABSENT else attributes.update({name: own})
+        if self._class.__call__ is not nn.Module.__call__:
+            object.__setattr__(self.module, "__class__", self._class)
+
+
+@cache
+def _intercepted_class(kind: type) -> Any:
+    def call(self: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        return vars(self).get(_OWN_CALL, self)(*args, **kwargs)
+
+    members = {"__slots__": (), "__module__": kind.__module__, "__qualname__": kind.__qualname__, "__call__": call}
+    return type(kind)(kind.__name__, (kind,), members)
+
+
+class Interceptor:
+    """The units of one module tree. A unit that another one calls is part of that one, and is not handled."""
+
+    def __init__(self, model: nn.Module, paths: Sequence[str]) -> None:
+        self.units = {path: Unit(path, model.get_submodule(path), self._dispatch) for path in paths}
+        self._handler: Handler | None = None
+        self._intercepted: set[Unit] = set()
+
+    @contextmanager
+    def handling(self, handler: Handler) -> Iterator[None]:
+        """Hand every call of a unit, and of its `forward`, to `handler`."""
+        self._handler, self._intercepted = handler, set(self.units.values())
+        for unit in self.units.values():
+            unit.intercept()
+        try:
+            yield
+        finally:
+            for unit in reversed(self.units.values()):
+                unit.restore()
+            self._handler, self._intercepted = None, set()
+
+    def _dispatch(self, unit: Unit, directly: bool, /, *args: Any, **kwargs: Any) -> Any:
+        if unit not in self._intercepted:  # the model's code has kept `forward`, as torch.utils.checkpoint does
+            return (vars(unit._forward)["__wrapped__"] if directly else unit.module)(*args, **kwargs)
+        handler, self._handler = self._handler, None
+        self._intercepted.remove(unit)
+        unit.restore()
+        try:
+            function = unit.module.forward if directly else unit.call
+            return function(*args, **kwargs) if handler is None else handler(unit, function, args, kwargs)
+        finally:
+            unit.intercept()
+            self._intercepted.add(unit)
+            self._handler = handler
+
+
+class UnitSeeds:
+    """Seeds the units of one forward, so that their random numbers do not depend on the stages.
+
+    A unit is seeded at its first call, by the number of units that were called before it.
+
+    Args:
+        reseed: seeds the generators for that number.
+
+    Attributes:
+        in_checkpoints: (unit, the seed before it) -> its number, for calls inside torch.utils.checkpoint. That restores
+            the generators only at its own start, so `repeat` must seed them again.
+    """
+
+    def __init__(self, reseed: Callable[[int], object]) -> None:
+        self._reseed = reseed
+        self._called: set[Unit] = set()
+        self.in_checkpoints: dict[tuple[Unit, int], int] = {}
+
+    def enter(self, unit: Unit, *, computes: bool = True) -> None:
+        """Count a call, and seed it unless it is replayed."""
+        number = len(self._called)
+        self._called.add(unit)
+        if computes and 0 < number < len(self._called):
+            if checkpoint_region() is not None:
+                self.in_checkpoints[unit, torch.initial_seed()] = number
+            self._reseed(number)
+
+    def repeat(self, unit: Unit, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """The `Handler` of a backward, which may run units again."""
+        number = self.in_checkpoints.get((unit, torch.initial_seed()))
+        if number is not None:
+            self._reseed(number)
+        return function(*args, **kwargs)
+
+
+def checkpoint_region() -> Any:
+    """Return the frame of the outermost torch.utils.checkpoint call in progress, or None."""
+    frame: Any = sys._getframe()
+    region, file = None, torch.utils.checkpoint.__file__
+    while frame is not None:
+        if frame.f_code.co_filename == file and frame.f_code.co_name != "checkpoint_sequential":
+            region = frame
+        frame = frame.f_back
+    return region

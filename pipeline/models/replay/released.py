@@ -1,0 +1,135 @@
+"""Tensors whose values are on another stage.
+
+A released tensor is the user's own object, on the meta device. Whatever is computed from it is released too, and a
+change in place does nothing, since the script makes the same change on the stage that owns it. So a loop over
+`model.parameters()` is right on every rank. Only taking a value out is an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextvars import ContextVar
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
+
+from pipeline.errors import UserError
+from pipeline.models.tensor_access import (
+    FIRST_ARGUMENT_ONLY,
+    GRAD_FLAGS,
+    METADATA,
+    function_name,
+    placeholder,
+    set_value,
+    tensors_in,
+    writes_in_place,
+)
+
+# The stage's device while it runs a forward, which must find every weight there, as in `x.to(self.weight.device)`.
+FORWARD_DEVICE: ContextVar[torch.device | None] = ContextVar("forward_device", default=None)
+_MEMORY = frozenset({"data_ptr", "storage", "untyped_storage", "_typed_storage", "share_memory_", "pin_memory"})
+
+
+class Released(Tensor):
+    """A tensor without values; `_location` is as in "head.weight is on stage 1"."""
+
+    _location: str
+    _own_class: type[Tensor]
+
+    @classmethod
+    def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs, name = kwargs or {}, function_name(function)
+        if name.startswith("_foreach_") and len(args[0]) > 1:
+            return _one_by_one(function, args, kwargs)
+        with torch._C.DisableTorchFunctionSubclass():
+            return _call(function, name, args, kwargs)
+
+    def __deepcopy__(self, memo: Any) -> Tensor:
+        twin = torch.empty(self.shape, dtype=self.dtype, device="meta")
+        twin = nn.Parameter(twin, self.requires_grad) if isinstance(self, nn.Parameter) else twin
+        return release(twin, self._location)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        raise _no_value(self)
+
+    def __repr__(self, **_: Any) -> str:  # type: ignore[override]
+        return f"<{self._location}>"
+
+    def __format__(self, specification: str) -> str:
+        if specification:
+            raise _no_value(self)
+        return repr(self)
+
+
+class ReleasedParameter(Released, nn.Parameter):
+    """A released parameter."""
+
+
+def release(tensor: Tensor, location: str) -> Tensor:
+    """Free a tensor's memory and make it `Released`, in place; return it."""
+    if not isinstance(tensor, Released):
+        tensor.grad = None
+        set_value(tensor, torch.empty(tensor.shape, dtype=tensor.dtype, device="meta"))
+        vars(tensor)["_own_class"] = type(tensor)
+        tensor.__class__ = ReleasedParameter if isinstance(tensor, nn.Parameter) else Released
+    vars(tensor)["_location"] = location
+    return tensor
+
+
+def give_value(tensor: Tensor, value: Tensor) -> None:
+    """Make `value` the memory of a tensor, which may be released or on the meta device."""
+    if isinstance(tensor, Released):
+        del vars(tensor)["_location"]
+        tensor.__class__ = vars(tensor).pop("_own_class")
+    set_value(tensor, value)
+
+
+def _call(function: Any, name: str, args: Any, kwargs: Any) -> Any:
+    tensors = tensors_in((kwargs.get("out"), args, kwargs))
+    source, first = next(each for each in tensors if isinstance(each, Released)), tensors[0]
+    device = FORWARD_DEVICE.get()
+    if name in METADATA or (name in FIRST_ARGUMENT_ONLY and not isinstance(first, Released)):
+        if device is not None:
+            args = tree_map_only(Released, lambda each: placeholder(each.shape, each.dtype, device), args)
+            return function(*args, **kwargs)
+        if name in ("to", "type_as"):  # the result would lose its values
+            raise _no_value(source)
+        return tree_map_only(Tensor, lambda each: _derived(each, source), function(*args, **kwargs))
+    writes = writes_in_place(function) or kwargs.get("out") is not None
+    if name in _MEMORY or (not isinstance(first, Released) and (writes or first.dim())):
+        raise _no_value(source)
+    if writes or (name == "grad" and len(args) > 1):
+        return None if name in ("data", "grad", "__setitem__") or name.startswith("_foreach_") else first
+    if name not in GRAD_FLAGS:
+        args, kwargs = tree_map_only(Tensor, lambda each: each if each.is_meta else each.to("meta"), (args, kwargs))
+    try:
+        result = function(*args, **kwargs)
+    except (NotImplementedError, RuntimeError, TypeError) as error:
+        raise _no_value(source) from error
+    return tree_map_only(Tensor, lambda each: _derived(each, source), result)
+
+
+def _derived(result: Tensor, source: Released) -> Tensor:
+    if not result.is_meta or isinstance(result, Released):
+        return result
+    vars(result).update(_location=source._location, _own_class=Tensor)
+    result.__class__ = Released
+    return result
+
+
+def _one_by_one(function: Any, args: Sequence[Any], kwargs: Any) -> Any:
+    """Call a `_foreach_` function once per item, since its lists may hold the tensors of several stages."""
+    results = [
+        function(*([each[index]] if isinstance(each, list | tuple) else each for each in args), **kwargs)
+        for index in range(len(args[0]))
+    ]
+    return args[0] if writes_in_place(function) else [each[0] for each in results]
+
+
+def _no_value(tensor: Released) -> UserError:
+    return UserError(
+        f"{tensor._location}, so this rank cannot read or save its value; write all weights with export, or skip "
+        "the tensors whose is_meta is True"
+    )

@@ -1,0 +1,181 @@
+"""Trial forwards at start-up, which hold one unit's weights and inner activations at a time and leave no trace."""
+
+from __future__ import annotations
+
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.autograd.graph import saved_tensors_hooks
+
+from pipeline.core.host_data import is_host_data
+from pipeline.core.startup import report_progress
+from pipeline.errors import UserError
+from pipeline.models.boundary import Tensors
+from pipeline.models.modes import enter_training_mode
+from pipeline.models.probe import Probe
+from pipeline.models.replay.intercept import Unit
+
+T = TypeVar("T")
+CPU = torch.device("cpu")
+_LIBRARIES = (str(Path(torch.__file__).parent), str(Path(__file__).parents[2]))
+_COLLECTIVES = """
+    allreduce allreduce_coalesced allgather _allgather_base allgather_into_tensor_coalesced alltoall alltoall_base
+    barrier broadcast gather reduce reduce_scatter _reduce_scatter_base scatter
+""".split()  # noqa: SIM905
+
+
+class _NeedsActivations(Exception):
+    """The forward runs a backward of its own, as a gradient penalty does."""
+
+
+@dataclass(frozen=True)
+class Conditions:
+    """Where and how trial forwards run.
+
+    Attributes:
+        keeps: whether weights and activations are kept until the forward ends.
+    """
+
+    device: torch.device = CPU
+    autocast: torch.dtype | None = None
+    keeps: bool = False
+
+
+ON_CPU = Conditions()
+
+
+class Trial:
+    """A model in a `Probe`, in training mode."""
+
+    def __init__(self, probe: Probe, conditions: Conditions) -> None:
+        self.probe, self.model, self.conditions = probe, probe.model, conditions
+        self._set_mode(True)
+
+    def reset(self, *, training: bool = True) -> None:
+        """Give the model its original state again."""
+        self.probe.reset()
+        self._set_mode(training)
+
+    def _set_mode(self, training: bool) -> None:
+        with self.probe:  # a module's own `train` may use its weights
+            enter_training_mode(self.model) if training else self.model.eval()
+        self.probe.unload()
+
+    def reseed(self, seed: int) -> None:
+        """Seed torch's generators of the CPU and of the device."""
+        torch.default_generator.manual_seed(seed)
+        if self.conditions.device.type == "cuda":
+            torch.cuda.default_generators[self.conditions.device.index or 0].manual_seed(seed)
+
+    def on_device(self, tensors: Tensors) -> Tensors:
+        """Return copies of a forward's inputs."""
+        return tuple(each if is_host_data(each) else each.to(self.conditions.device, copy=True) for each in tensors)
+
+    @contextmanager
+    def forward(self) -> Iterator[None]:
+        """Context of one forward, with gradients in training mode. Its graph is built, but holds no tensor."""
+        device, autocast = self.conditions.device, self.conditions.autocast
+        with ExitStack() as stack:
+            stack.callback(self.probe.unload)
+            stack.enter_context(torch.set_grad_enabled(self.model.training))
+            if autocast is not None:
+                stack.enter_context(torch.autocast(device.type, dtype=autocast, cache_enabled=False))
+            if not self.conditions.keeps:
+                stack.enter_context(saved_tensors_hooks(lambda tensor: None, _refuse_backward))
+            stack.enter_context(self.probe)
+            yield
+
+    def compute(self, unit: Unit, call: Callable[[], Any]) -> Any:
+        """The `Compute` of a trial, which loads the unit's weights for the length of its call."""
+        self._unload()
+        held = (each for part in unit.parts for _, each in (*part._parameters.items(), *part._buffers.items()))
+        self.probe.load(each for each in held if each is not None)
+        result = call()
+        self._unload()
+        report_progress()
+        return result
+
+    def _unload(self) -> None:
+        if not self.conditions.keeps:
+            self.probe.unload()
+
+
+def _refuse_backward(saved: None) -> Any:
+    raise _NeedsActivations
+
+
+@contextmanager
+def trial_of(model: nn.Module, loss: Any, conditions: Conditions) -> Iterator[Trial]:
+    """Lend out a model for trial forwards of this loss function."""
+    with Probe(model, conditions.device, {"loss": loss}).open() as probe:
+        yield Trial(probe, conditions)
+
+
+def keeping_if_needed(run: Callable[[Conditions], T], conditions: Conditions) -> tuple[T, Conditions]:
+    """Return the result of `run` and its conditions, which keep the activations if the forward needs them."""
+    try:
+        return run(conditions), conditions
+    except (_NeedsActivations, RuntimeError) as error:
+        if conditions.keeps or not (isinstance(error, _NeedsActivations) or "saved tensor hooks" in str(error)):
+            raise
+    return keeping_if_needed(run, replace(conditions, keeps=True))
+
+
+@contextmanager
+def without_collectives(in_stages: bool) -> Iterator[None]:
+    """Refuse this thread's collectives in a model that is to run `in_stages`, where they would wait for ever."""
+    thread, group = threading.get_ident(), dist.ProcessGroup
+    methods = {name: vars(group)[name] for name in _COLLECTIVES if in_stages and name in vars(group)}
+
+    def guarded(name: str, method: Any) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            if threading.get_ident() == thread:
+                raise collective_in_stages(name.strip("_").replace("all", "all_", 1))
+            return method(*args, **kwargs)
+
+        return call
+
+    for name, method in methods.items():
+        setattr(group, name, guarded(name, method))
+    try:
+        yield
+    finally:
+        for name, method in methods.items():
+            setattr(group, name, method)
+
+
+def collective_in_stages(name: str) -> UserError:
+    """Return the error for a collective that the model or the loss calls."""
+    return UserError(
+        f"the forward calls the collective {name} at {users_line(traceback.extract_stack())}, but the process group "
+        "spans stages that run different code; leave it out, since heturun combines the pipelines' losses and "
+        "gradients itself, or use one stage"
+    )
+
+
+def users_line(stack: traceback.StackSummary) -> str:
+    """Return the file and line of the innermost frame that is neither torch's nor ours."""
+    frames = [each for each in stack if not each.filename.startswith(_LIBRARIES) and "contextlib" not in each.filename]
+    frame = (frames or stack)[-1]
+    return f"{frame.filename}:{frame.lineno}"
+
+
+@contextmanager
+def explained(what: str, remedy: str) -> Iterator[None]:
+    """Turn whatever the model's code raises into a `UserError`: "`what` (the error, and where); `remedy`"."""
+    try:
+        yield
+    except UserError:
+        raise
+    except Exception as error:
+        reason = f"{type(error).__name__}: {error}".splitlines()[0]
+        place = users_line(traceback.extract_tb(error.__traceback__))
+        raise UserError(f"{what} ({reason:.200}, at {place}); {remedy}") from error

@@ -1,0 +1,49 @@
+"""Check at start-up that the stages of a cut model compute what the whole model does."""
+
+from __future__ import annotations
+
+from itertools import accumulate
+
+from pipeline.core.startup import startup_phase
+from pipeline.errors import UserError, attempt
+from pipeline.models.layered import LayeredModel
+from pipeline.models.replay.cut import CutModel
+from pipeline.replicas.collectives import Collectives
+from pipeline.stage.rng import GENERATOR_LOCK
+from pipeline.train.plan import RunPlan, Task
+
+
+def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> None:
+    """Run the check on the leader, for this run's partition. All ranks call it; a dry run has no `collectives`.
+
+    Raises:
+        UserError: on all ranks, if the stages differ from the whole model in a mode that the run uses.
+    """
+    model, settings = task.model, plan.settings
+    if not isinstance(model, CutModel) or len(plan.counts) == 1:
+        return
+    if plan.shape.stages_per_worker > 1 and model.recipe.plan.carried:
+        raise UserError(
+            f"the forward keeps {min(model.recipe.plan.carried)} for the next forward, which the stages of one worker "
+            f"would share under --pipeline {settings.pipeline}; choose a schedule with one stage per worker"
+        )
+
+    def check() -> str:
+        with GENERATOR_LOCK, startup_phase("checking the stages against the whole model"):
+            return model.check([0, *accumulate(plan.counts[:-1])])
+
+    if model.recipe.checks:
+        if collectives is None:
+            problem = check()
+        else:
+            is_leader = collectives.is_leader and not collectives.joined_late
+            problem = collectives.broadcast_from_zero(attempt(check) if is_leader else None)
+        model.recipe.plan.evaluation_error = problem or model.recipe.plan.evaluation_error
+    if task.val is not None and (settings.validate_every or settings.evaluate):
+        check_evaluates(model, stages=len(plan.counts))
+
+
+def check_evaluates(model: LayeredModel, *, stages: int) -> None:
+    """Raise `UserError` if a cut model is known to fail in evaluation mode."""
+    if isinstance(model, CutModel) and stages > 1 and model.recipe.plan.evaluation_error:
+        raise UserError(model.recipe.plan.evaluation_error)

@@ -1,0 +1,184 @@
+"""What a script does to its model acts as in a plain loop, in one process; see `tests/helpers/habits.py`."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import random
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+from safetensors.torch import load_file
+from torch import nn
+
+import heturun
+from pipeline.errors import UserError
+from tests.helpers.habits import HABITS, STEPS, Layer, Net, Script, X, Y, plain_loop, script_of, train
+
+WITHOUT_A_LOOP = [name for name in HABITS if script_of(name).between is None]
+QUIET = {"log_level": "warning"}
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory_without_plots(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
+    level = logging.getLogger("pipeline").level
+    yield
+    logging.getLogger("pipeline").setLevel(level)
+
+
+def assert_close(found, expected):
+    torch.testing.assert_close(dict(found), dict(expected), atol=1e-5, rtol=0)
+
+
+def trained_plainly(script, steps=STEPS):
+    for _ in range(steps):
+        script.optimizer.zero_grad()
+        script.loss(script.model, (X, Y)).backward()
+        script.optimizer.step()
+    return script.model.state_dict()
+
+
+@pytest.mark.parametrize("name", WITHOUT_A_LOOP)
+def test_fit_equals_a_plain_loop(name):
+    script = script_of(name)
+    parameters = list(script.model.parameters())
+    train(script, "fit", "w.safetensors")
+    expected = plain_loop(name, 1)
+    assert_close(load_file("w.safetensors"), expected)
+    assert_close(script.model.state_dict(), expected)
+    assert all(one is other for one, other in zip(parameters, script.model.parameters(), strict=True))
+
+
+@pytest.mark.parametrize("name", HABITS)
+def test_an_own_loop_equals_a_plain_loop(name):
+    train(script_of(name), "loop", "w.safetensors")
+    assert_close(load_file("w.safetensors"), plain_loop(name, 2))
+
+
+def test_parameters_over_one_memory_share_it_again_after_fit():
+    script = script_of("transposed_twin")
+    train(script, "fit", "w.safetensors")
+    assert script.model.head.weight.data_ptr() == script.model.embed.weight.data_ptr()
+
+
+def test_an_own_loop_may_replace_a_layer():
+    def run(step):
+        torch.manual_seed(0)
+        script = Script(Net())
+        take_step = step(script)
+        for number in range(STEPS):
+            take_step()
+            if number == 1:
+                script.model.head = nn.Sequential(Layer(), nn.Linear(6, 3))
+                script.optimizer.add_param_group({"params": script.model.head.parameters()})
+        return script.model.state_dict()
+
+    def with_pipeline(script):
+        pipe = heturun.Pipeline(script.model, script.optimizer, **QUIET)
+        return lambda: pipe.step((X, Y))
+
+    assert_close(run(with_pipeline), run(lambda script: lambda: trained_plainly(script, 1)))
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: nn.Sequential(nn.LazyLinear(5), nn.Tanh(), nn.Linear(5, 3)),
+        lambda: nn.Sequential(torch.jit.script(Layer()), nn.Linear(6, 3)),
+        lambda: nn.Sequential(nn.utils.parametrizations.spectral_norm(nn.Linear(6, 6)), nn.Linear(6, 3)),
+        lambda: nn.Sequential(nn.utils.weight_norm(nn.Linear(6, 6)), nn.Linear(6, 3)),
+    ],
+    ids=["lazy", "TorchScript", "spectral_norm", "weight_norm"],
+)
+def test_one_stage_trains_what_cannot_be_cut_or_copied(make):
+    def script():
+        torch.manual_seed(0)
+        return Script(make())
+
+    ours = script()
+    train(ours, "fit", "w.safetensors")
+    assert_close(load_file("w.safetensors"), trained_plainly(script()))
+
+
+def test_a_forward_that_needs_a_whole_micro_batch_gets_one():
+    def loss(model, batch):
+        return F.cross_entropy(model(batch[0]), batch[1]) + batch[0][7].sum()
+
+    assert heturun.fit(Net(), (X, Y), loss=loss, microbatches=1, **QUIET).steps == 1
+    heturun.fit(Net(), (X, Y), loss=loss, microbatches=1, dry_run=True, **QUIET)
+
+
+def test_fit_leaves_the_module_as_it_found_it_but_for_the_weights():
+    model = nn.Sequential(nn.Embedding(5, 6, sparse=True), nn.BatchNorm1d(6), Layer(), nn.Linear(6, 3)).eval()
+    model[3].bias.grad = gradient = torch.ones(3)
+    before = [(type(part), set(vars(part)), set(part._buffers), part.training) for part in model.modules()]
+    heturun.fit(model, (Y, Y), batchnorm="deferred", microbatches=2, **QUIET)
+    assert [(type(part), set(vars(part)), set(part._buffers), part.training) for part in model.modules()] == before
+    assert model[0].sparse and model[1].num_batches_tracked == 1
+    assert model[3].bias.grad is gradient and model[3].weight.grad is None
+    assert all(each.untyped_storage().nbytes() == each.nbytes for each in model.parameters())
+
+
+def test_a_pretrained_part_trains_in_training_mode():
+    class Pretrained(Layer):
+        from_pretrained = None
+
+        def forward(self, x):
+            modes.append(self.training)
+            return super().forward(x)
+
+    modes = []
+    heturun.fit(nn.Sequential(Pretrained().eval(), nn.Linear(6, 3)), (X, Y), **QUIET)
+    assert modes == [True] * 4
+
+
+def test_an_interrupted_fit_leaves_the_weights_trained_so_far():
+    def interrupt(*_):
+        if next(updates) == 2:
+            raise KeyboardInterrupt
+
+    script, updates = script_of("patched_forwards"), iter(range(1, 100))
+    script.optimizer.register_step_post_hook(interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        train(script, "fit", "w.safetensors")
+    assert_close(script.model.state_dict(), trained_plainly(script_of("patched_forwards"), 2))
+
+
+def random_states():
+    return torch.get_rng_state().tolist(), random.getstate(), np.random.get_state()[1].tolist()
+
+
+def test_training_and_evaluating_leave_the_random_generators_alone():
+    model = nn.Sequential(nn.Linear(6, 6), nn.Dropout(), nn.Linear(6, 3))
+    pipe = heturun.Pipeline(model, torch.optim.SGD(model.parameters(), 0.1), **QUIET)
+    twin, before = copy.deepcopy(model), random_states()
+    heturun.fit(twin, (X, Y), val=(X, Y), **QUIET)
+    for batch in pipe.batches((X, Y)):
+        pipe.step(batch)
+    pipe.evaluate((X, Y))
+    assert random_states() == before
+
+
+def test_dropout_inside_the_models_own_checkpoints_gets_the_right_gradient():
+    def run(body):
+        torch.manual_seed(0)
+        model = Net(lambda: nn.Sequential(nn.Linear(6, 6), nn.Dropout(0.3)), body)
+        heturun.fit(model, (X, Y), epochs=2, optimizer="sgd", learning_rate=0.1, **QUIET)
+        return model.state_dict()
+
+    def in_checkpoints(net, x):
+        x = torch.utils.checkpoint.checkpoint(net.layers[0], x, use_reentrant=True)
+        return torch.utils.checkpoint.checkpoint(nn.Sequential(*net.layers[1:]), x, use_reentrant=False)
+
+    assert_close(run(in_checkpoints), run(None))
+
+
+@pytest.mark.parametrize("given", [{"check": "no"}, {"example": "text"}])
+def test_a_bad_check_or_example_is_refused(given):
+    with pytest.raises(UserError, match=next(iter(given))):
+        heturun.fit(Net(), (X, Y), **given, **QUIET)
