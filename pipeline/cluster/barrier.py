@@ -45,7 +45,7 @@ def barrier(group: Any, timeout_s: float) -> None:
         thread.join(deadline.poll_s)
         while thread.is_alive():
             if deadline.expired():
-                raise dist.DistError("timed out")  # type: ignore[attr-defined]
+                raise dist.DistError("timed out")
             thread.join(deadline.poll_s)
     except BaseException:
         for peer in peers:  # a wait that times out closes the group's connections, which wakes the thread
