@@ -98,6 +98,17 @@ def assert_same_state(found, expected):
     torch.testing.assert_close(comparable(found), comparable(expected), atol=1e-5, rtol=1e-5)
 
 
+def own_loop(model, export=None, **options):
+    with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), RATE), **options) as pipe:
+        if os.path.exists("saved"):
+            pipe.load("saved")
+        for step in range(pipe.steps, pipe.settings.max_steps):
+            pipe.step(batch_of(step, pipe.pipeline, pipe.num_pipelines))
+        pipe.save("saved")
+        if export:
+            pipe.export(export)
+
+
 def main(kind, *argv):
     model, options = build(), {"argv": argv, "batch_size": BATCH, "microbatches": 1}
     if kind == "fit":
@@ -107,13 +118,7 @@ def main(kind, *argv):
             torch.save(result.weights, "weights.pt")
         result.export("export")
     else:
-        with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), RATE), **options) as pipe:
-            if os.path.exists("saved"):
-                pipe.load("saved")
-            for step in range(pipe.steps, pipe.settings.max_steps):
-                pipe.step(batch_of(step, pipe.pipeline, pipe.num_pipelines))
-            pipe.save("saved")
-            pipe.export("export")
+        own_loop(model, export="export", **options)
     if not any(each.is_meta for each in model.parameters()):
         torch.save(model.state_dict(), f"model-{os.environ.get('RANK', 0)}.pt")
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+import transformers
 from safetensors.torch import load_file
 from torch import nn
 from torch.ao import quantization
@@ -21,6 +22,7 @@ from pipeline.train.stateful import States, WeightsState
 from tests.helpers.stateful_script import (
     BATCH,
     RATE,
+    Memory,
     Stream,
     X,
     assert_same_state,
@@ -105,6 +107,19 @@ def test_quantisation_aware_training_resumes():
     result = fit(quantised(), max_steps=4, resume="saved")
     assert result.weights["0.weight_fake_quant.scale"].shape == (8,)
     assert_same_state(result.weights, plain_training(4, build=quantised))
+
+
+def test_save_pretrained_takes_extra_state_that_is_no_tensor():
+    class Counting(transformers.GPT2LMHeadModel):
+        def __init__(self, config):
+            super().__init__(config)
+            self.transformer.ln_f = nn.Sequential(nn.Flatten(0, 1), Memory(), nn.Unflatten(0, (-1, 3)))
+
+    model = Counting(transformers.GPT2Config(vocab_size=8, n_positions=3, n_embd=4, n_layer=1, n_head=1))
+    rows = [{"input_ids": ids, "labels": ids} for ids in torch.randint(8, (8, 3))]
+    heturun.fit(model, rows, **SGD).export("tuned")
+    assert Path("tuned/config.json").is_file()
+    assert exported("tuned/model.safetensors")["transformer.ln_f.1._extra_state"]["steps"] == 2
 
 
 def test_a_joining_replica_takes_the_state_whatever_it_had():
