@@ -35,6 +35,7 @@ from pipeline.errors import UserError
 from pipeline.models.global_rng import kept_torch_generators
 from pipeline.models.modes import training_mode
 from pipeline.models.replay.batch import Loss
+from pipeline.models.replay.rows import Rows
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.train.checkpointing.resume import ResumeState
 from pipeline.train.data_check import check_same_data
@@ -179,10 +180,11 @@ class Pipeline:
             assignment = trainer.begin_pass(plan)
         current = self._pass = _Pass(plan, trainer.steps)
         layout, workers = self._rank.data.batches, self.settings.workers or 0
+        constants = Rows(layout.unflatten(layout.example)).numbers()
         try:
             batches = data.read(assignment, layout, self._world, workers=workers)
             for k, (batch, samples) in enumerate(batches, assignment.first):
-                current.batch = collated(batch, samples)
+                current.batch = collated(batch, samples, constants)
                 before, current.after_step = plan.steps_around(assignment.batch_index(k))
                 current.done = max(current.done, before)  # the batches of a lost pipeline come late
                 yield batch

@@ -13,16 +13,18 @@ class Collated(NamedTuple):
     """What is known of a batch from `Pipeline.batches`, which the user may change before the step.
 
     Attributes:
-        has_rows: whether it had a row or a list entry per sample, unlike packed sequences and graphs.
+        has_rows: whether it had a row or a list entry per sample, unlike packed sequences and graphs, and no number
+            that depends on all samples, such as a total to divide by.
     """
 
     samples: int
     has_rows: bool
 
 
-def collated(batch: Any, samples: int) -> Collated:
-    """Describe the batch that `collate` has made of this many samples."""
-    return Collated(samples, Rows(batch).samples(samples) is not None)
+def collated(batch: Any, samples: int, constants: set[float]) -> Collated:
+    """Describe the batch that `collate` has made of this many samples; `constants` are the example's numbers."""
+    rows = Rows(batch)
+    return Collated(samples, rows.samples(samples) is not None and rows.numbers(samples) <= constants)
 
 
 def split_batch(
@@ -47,14 +49,14 @@ def split_batch(
         found = rows.samples(origin.samples) or rows.samples() or Samples(origin.samples, divisible=False)
     else:
         found = rows.samples() or _whole(rows.lengths, microbatches)
-    if not found.count:
+    if not found.size:
         raise UserError("a batch has no samples; leave it out")
-    parts = min(microbatches, found.count // least)
+    parts = min(microbatches, found.size // least)
     if parts <= 1 or not found.divisible:
-        return [(batch, found.count)]
-    shortest, longer = divmod(found.count, parts)
+        return [(batch, found.size)]
+    shortest, longer = divmod(found.size, parts)
     ends = [part * shortest + min(part, longer) for part in range(parts + 1)]
-    return [(rows.select(found.count, slice(start, stop)), stop - start) for start, stop in pairwise(ends)]
+    return [(rows.select(found.size, slice(start, stop)), stop - start) for start, stop in pairwise(ends)]
 
 
 def _whole(lengths: list[int], microbatches: int) -> Samples:

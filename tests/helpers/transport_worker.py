@@ -113,6 +113,21 @@ def random_messages_arrive_as_they_were(world: World) -> None:
     transport.close()
 
 
+def host_data_keep_their_place_among_the_tensors(world: World) -> None:
+    from pipeline.models.boundary import to_host_data
+
+    transport = world.make()
+    for microbatch, (size, words) in enumerate([(3, 1), (3, 1), (3, 9), (9000, 9), (9000, 9), (3, 9000)]):
+        tape, tensor = to_host_data([microbatch] * words), tensor_of(microbatch, size)
+        for number, message in enumerate([(tape, tensor), (tensor, tape, tensor, tape), (tape,)], 3 * microbatch):
+            if world.stage == 0:
+                transport.send(1, "A", number, message)
+            if world.stage == 1:
+                check_same(message, transport.recv(0, "A", number))
+    transport.flush()
+    transport.close()
+
+
 def a_short_last_batch_and_back(world: World) -> None:
     transport, s = world.make(), world.stage
     for microbatch, size in enumerate([8, 8, 8, 3, 8, 8, 1, 1, 8]):
@@ -390,6 +405,7 @@ SCENARIOS: dict[str, Callable[[World], object]] = {
     scenario.__name__: scenario
     for scenario in (
         random_messages_arrive_as_they_were,
+        host_data_keep_their_place_among_the_tensors,
         a_short_last_batch_and_back,
         small_messages_change_shape_while_earlier_ones_are_in_flight,
         compressed_messages_change_shape_and_format,

@@ -106,11 +106,11 @@ class BatchFormat:
     def _repeated(self, size: int) -> Tensors:
         rows = Rows(self.unflatten(self.example))
         found = rows.samples()
-        if found is None or not found.divisible or not found.count:
+        if found is None or not found.divisible or not found.size:
             return self.example
-        if found.count > LONGEST_SHAPE and any(each.shape == (found.count,) * 2 for each in self.example):
+        if found.size > LONGEST_SHAPE and any(each.shape == (found.size,) * 2 for each in self.example):
             return self.example  # the rows may be nodes, and this their adjacency matrix
-        return self.flatten(rows.select(found.count, [index % found.count for index in range(size)]))
+        return self.flatten(rows.select(found.size, [index % found.size for index in range(size)]))
 
 
 def _shown(paths: list[str]) -> str:

@@ -17,7 +17,7 @@ LONGEST_SHAPE = 4  # a list of so few numbers may be a shape, such as (height, w
 class Samples(NamedTuple):
     """A number of samples that fits a batch, and whether it is clear which values belong to each."""
 
-    count: int
+    size: int
     divisible: bool
 
 
@@ -45,6 +45,20 @@ class Rows:
             return None
         return Samples(fitting[0], len(fitting) == 1 and not self._is_ambiguous(tree, fitting[0]))
 
+    def numbers(self, count: int = -1) -> set[float]:
+        """Return the numbers and the values of the scalar tensors, except those in lists with `count` entries."""
+
+        def found(node: Node) -> Iterator[float]:
+            if isinstance(node, int | float):
+                yield node
+            elif _kind(node) == "tensor" and not self._tensors[node[1]].dim():
+                yield self._tensors[node[1]].item()
+            elif isinstance(node, list) and not self._is_per_sample(node, count):
+                for child in node[2:]:
+                    yield from found(child)
+
+        return set(found(self._tree))
+
     def select(self, count: int, rows: slice | list[int]) -> Any:
         """Return the batch of some of the `count` samples."""
         tensors = list(self._tensors)
@@ -67,7 +81,7 @@ class Rows:
     def _holds_tensors(self, node: Node) -> bool:
         """Whether there is a tensor in it that is not a scalar."""
         if _kind(node) == "tensor":
-            return self._tensors[node[1]].dim() > 0
+            return bool(self._tensors[node[1]].dim())
         return isinstance(node, list) and any(map(self._holds_tensors, node[2:]))
 
     def _list_lengths(self, node: Node) -> Iterator[int]:
@@ -100,6 +114,8 @@ class Rows:
         if _kind(node) in (None, "tensor"):
             return False
         children = node[2:]
+        if node[0] == "item" and type(children[0]) is int:
+            return children[0] == count  # it may be the batch's size
         if not self._is_per_sample(node, count):
             return any(self._is_ambiguous(child, count) for child in children)
         if not self._holds_tensors(node):

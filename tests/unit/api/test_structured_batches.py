@@ -94,6 +94,17 @@ def packed_texts():
     return model, rows, lambda rows: BatchEncoding(flatten(rows)), None
 
 
+def totals():
+    def collate(rows):
+        x, weights = map(torch.stack, zip(*rows, strict=True))
+        return {"x": x, "weights": weights, "total": float(weights.sum())}
+
+    def loss(model, batch):
+        return (model(batch["x"]).square().sum(1) * batch["weights"]).sum() / batch["total"]
+
+    return layers(), [(torch.randn(6), torch.rand(())) for _ in range(SAMPLES)], collate, loss
+
+
 def plain_loss(model, batch, loss):
     return model(**batch).loss if loss is None else loss(model, batch)
 
@@ -112,6 +123,7 @@ def plain_weights(model, batches, loss):
     ("task", "own_loop", "options"),
     [
         *((task, own_loop, {}) for task in (detection, graphs, packed_texts) for own_loop in (False, True)),
+        (totals, True, {}),
         (graphs, False, {"pipeline": "interleaved"}),
         (detection, True, {"pipeline": "interleaved"}),
         *(

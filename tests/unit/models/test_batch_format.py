@@ -137,7 +137,7 @@ def test_a_given_example_replaces_the_first_samples():
 @pytest.mark.parametrize("known", [False, True])
 def test_rows_and_per_sample_lists_are_split_alike(make, known):
     batch = make([1, 2, 3, 4, 5])
-    parts = split_batch(batch, 2, origin=collated(batch, 5) if known else None)
+    parts = split_batch(batch, 2, origin=collated(batch, 5, {8, 7, 0.5}) if known else None)
     assert repr(parts) == repr([(make([1, 2, 3]), 3), (make([4, 5]), 2)])
 
 
@@ -150,8 +150,11 @@ def test_rows_and_per_sample_lists_are_split_alike(make, known):
         ((ramp(4, 3), ramp(4)), 2),  # chosen and rejected texts, one after the other
         ({"images": [ramp(3, 2, 2)] * 3, "y": ramp(3)}, 3),
         ({"x": ramp(2, 3), "size": (32, 48)}, 2),
+        ({"x": ramp(6, 3), "batch_size": 6}, 6),
+        ({"x": ramp(6, 3), "boxes": 17}, 6),
+        ({"x": ramp(6, 3), "tokens": torch.tensor(17)}, 6),
     ],
 )
 def test_a_collated_batch_stays_whole_unless_its_samples_can_be_told_apart(batch, samples):
-    ((part, count),) = split_batch(batch, 2, origin=collated(batch, samples))
+    ((part, count),) = split_batch(batch, 2, origin=collated(batch, samples, {32, 48, 6}))
     assert part is batch and count == samples
