@@ -208,8 +208,14 @@ def _difference(expected: Sequence[Outcome], found: Sequence[Outcome], tolerance
     return None
 
 
+def _holder_ids(reachable: Reachable) -> set[int]:
+    return {id(each) for each in reachable.holders.values() if not isinstance(each, tuple)}  # not variables
+
+
 def check_copy_is_private(recipe: Recipe, original: nn.Module, *, threads: bool) -> None:
-    """Refuse a model whose copy changes the original, or, in `threads`, state that all copies share with the loss.
+    """Refuse a model whose copy changes the original.
+
+    In `threads`, a hook must also not change what all copies share with the loss, or an object that was copied with it.
 
     Raises:
         UserError: it does.
@@ -217,9 +223,10 @@ def check_copy_is_private(recipe: Recipe, original: nn.Module, *, threads: bool)
     copy = recipe.module()
     of_copy, of_loss = Reachable(copy), Reachable(None, {"loss": recipe.loss})
     modules = {id(vars(part)) for part in original.modules()} | {id(part._buffers) for part in original.modules()}
-    shared = set(map(id, of_loss.holders.values())) & set(map(id, of_copy.holders.values())) if threads else set()
-    reachable = Reachable(copy, {"loss": recipe.loss})
-    watched = {name: each for name, each in reachable.holders.items() if id(each) in modules or id(each) in shared}
+    of_code = _holder_ids(of_copy) - _holder_ids(Reachable(copy, functions=False))  # reached by hooks and closures
+    shared = _holder_ids(of_copy) & _holder_ids(of_loss) | of_code - _holder_ids(Reachable(original))
+    reachable, ids = Reachable(copy, {"loss": recipe.loss}), modules | shared if threads else modules
+    watched = {name: each for name, each in reachable.holders.items() if id(each) in ids}
     tensors = {id(each): name for name, each in (*original.named_parameters(), *original.named_buffers())}
     if not watched and tensors.keys().isdisjoint(reachable.tensors):
         return
@@ -238,4 +245,4 @@ def check_copy_is_private(recipe: Recipe, original: nn.Module, *, threads: bool)
         changed += [tensors[key] for key in trial.probe.written if key in tensors]
         changed += [name for name, (holder, _) in before.changes().items() if id(watched[holder]) in modules]
     if changed:
-        raise UserError(f"a hook or closure changes {changed[0]}, which is not part of the model's copy; {COPY_REMEDY}")
+        raise UserError(f"a hook or closure changes {changed[0]}, which a copy of the model cannot keep for itself; {COPY_REMEDY}")

@@ -27,7 +27,7 @@ from pipeline.models.replay.plan import Plan
 from pipeline.models.replay.planner import empty_plan, make_plan, single_block
 from pipeline.models.replay.run import run_trial
 from pipeline.models.replay.trial import ON_CPU, Conditions, explained, keeping_if_needed, trial_of, without_collectives
-from pipeline.models.replay.units import check_is_cuttable, check_is_module, copy_modules, find_units
+from pipeline.models.replay.units import COPY_REMEDY, check_is_cuttable, check_is_module, copy_modules, find_units
 from pipeline.models.shared import with_all_ties
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -171,8 +171,9 @@ def _cut(template: nn.Module, batches: BatchFormat, loss: Loss, stored: Stored, 
     if options.split or loss is not default_loss:  # which returns no further values
         what = f"{name} cannot be traced" + (" without its weights" if stored else "")
         remedy = "build it with its weights, or give it as a list of blocks" if stored else REMEDY
+        remedy += "" if options.in_place else f"; {COPY_REMEDY}"
         phase = startup_phase("tracing the model") if options.split else nullcontext()
-        with phase, explained(what, remedy) if options.split or stored else nullcontext():
+        with phase, explained(what, remedy) if options.split or stored or not options.in_place else nullcontext():
             plan, example, conditions = _on_an_example(plan_of, batches, options)
     else:
         plan, example, conditions = single_block(template), batches.example, options.conditions
