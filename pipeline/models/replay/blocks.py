@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, MutableMapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, cached_property
@@ -20,6 +20,7 @@ from pipeline.models.replay.batch import BatchFormat, Loss
 from pipeline.models.replay.intercept import Compute, UnitSeeds
 from pipeline.models.replay.meta import Stored
 from pipeline.models.replay.plan import EXTRA_STATE, Plan
+from pipeline.models.replay.redirect import GpuRedirect
 from pipeline.models.replay.released import Released, give_value, release
 from pipeline.models.replay.run import Run, outputs_of, run_trial, run_whole
 from pipeline.models.replay.shell import ModuleTree, Shell
@@ -293,18 +294,22 @@ class Segment:
     def __init__(
         self, instance: Instance, blocks: range, device: torch.device, compute: Compute = lambda unit, call: call()
     ) -> None:
-        self.instance, self._blocks, self._compute = instance, blocks, compute
+        self.instance, self._blocks, self._device, self._compute = instance, blocks, device, compute
         self._shell = None if len(blocks) == len(instance.plan.starts) else Shell(instance, blocks, device, compute)
 
     def __call__(self, inputs: Tensors, seeds: UnitSeeds | None = None) -> Tensors:
         """Return the next stage's inputs, or the loss and the metrics; see `Run`."""
         instance, recipe = self.instance, self.instance.recipe
         instance.before_forward()
-        if self._shell is None:
-            batch = recipe.batches.unflatten(inputs)
-            return outputs_of(run_whole(instance, recipe.loss, batch, seeds, self._compute), instance.plan)
-        run = Run(self._shell, instance.plan, self._blocks, seeds)
-        return run(recipe.batches, recipe.loss, inputs)
+        with self._redirect():
+            if self._shell is None:
+                batch = recipe.batches.unflatten(inputs)
+                return outputs_of(run_whole(instance, recipe.loss, batch, seeds, self._compute), instance.plan)
+            return Run(self._shell, instance.plan, self._blocks, seeds)(recipe.batches, recipe.loss, inputs)
+
+    def _redirect(self) -> AbstractContextManager[Any]:
+        is_needed = self.instance.plan.names_gpus and self._device.type == "cuda"
+        return GpuRedirect(self._device) if is_needed else nullcontext()
 
     def in_backward(self, seeds: UnitSeeds) -> AbstractContextManager[None]:
         """Context for the backward of a forward that was given these seeds."""

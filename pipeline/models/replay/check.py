@@ -245,4 +245,6 @@ def check_copy_is_private(recipe: Recipe, original: nn.Module, *, threads: bool)
         changed += [tensors[key] for key in trial.probe.written if key in tensors]
         changed += [name for name, (holder, _) in before.changes().items() if id(watched[holder]) in modules]
     if changed:
-        raise UserError(f"a hook or closure changes {changed[0]}, which a copy of the model cannot keep for itself; {COPY_REMEDY}")
+        raise UserError(
+            f"a hook or closure changes {changed[0]}, which a copy of the model cannot keep for itself; {COPY_REMEDY}"
+        )

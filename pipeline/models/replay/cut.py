@@ -163,12 +163,15 @@ def _cut(template: nn.Module, batches: BatchFormat, loss: Loss, stored: Stored, 
         plan = empty_plan(model, levels=options.levels) if options.split else single_block(model)
         with trial_of(model, loss, conditions) as trial, seeded(0), without_collectives(options.split):
             if options.split:
-                return make_plan(plan, trial, batches, loss, example, evaluates=options.evaluates)
-            batch = batches.unflatten(trial.on_device(example))
-            plan.metrics = tuple(loss_and_metrics(run_trial(trial, loss, batch))[1])
-            return plan
+                make_plan(plan, trial, batches, loss, example, evaluates=options.evaluates)
+            else:
+                batch = batches.unflatten(trial.on_device(example))
+                plan.metrics = tuple(loss_and_metrics(run_trial(trial, loss, batch))[1])
+            plan.names_gpus = trial.redirect.was_needed
+        return plan
 
-    if options.split or loss is not default_loss:  # which returns no further values
+    # One block needs a trial only for the names of the loss function's further values, and on a GPU but the first.
+    if options.split or loss is not default_loss or options.conditions.device.index:
         what = f"{name} cannot be traced" + (" without its weights" if stored else "")
         remedy = "build it with its weights, or give it as a list of blocks" if stored else REMEDY
         remedy += "" if options.in_place else f"; {COPY_REMEDY}"

@@ -1,4 +1,4 @@
-"""What tracing finds out about a model. Every rank computes the same plan from the same model and example."""
+"""What tracing finds out about a model. Every rank finds the same blocks from the same model and example."""
 
 from __future__ import annotations
 
@@ -56,6 +56,7 @@ class Plan:
         random_functions: further functions that were seen to draw random numbers.
         metrics: the names of the values that the loss function returns beside the loss.
         recomputes: whether code outside the units uses torch.utils.checkpoint.
+        names_gpus: whether the forward puts tensors on another GPU than this rank's, unless it is redirected.
         views: the names of two parameters that share their memory.
         is_traced: false for the one block of a model that trains on one stage.
         joined: the spans that keep several units in one block, the longest first.
@@ -78,6 +79,7 @@ class Plan:
     random_functions: set[str] = field(default_factory=set)
     metrics: tuple[str, ...] = ()
     recomputes: bool = False
+    names_gpus: bool = False
     views: list[tuple[str, str]] = field(default_factory=list)
     is_traced: bool = True
     joined: list[Span] = field(default_factory=list)

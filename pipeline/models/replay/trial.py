@@ -22,6 +22,7 @@ from pipeline.models.boundary import Tensors
 from pipeline.models.modes import enter_training_mode
 from pipeline.models.probe import Probe
 from pipeline.models.replay.intercept import Unit
+from pipeline.models.replay.redirect import GpuRedirect
 
 T = TypeVar("T")
 CPU = torch.device("cpu")
@@ -57,6 +58,7 @@ class Trial:
 
     def __init__(self, probe: Probe, conditions: Conditions) -> None:
         self.probe, self.model, self.conditions = probe, probe.model, conditions
+        self.redirect = GpuRedirect(conditions.device)
         self._set_mode(True)
 
     def reset(self, *, training: bool = True) -> None:
@@ -90,6 +92,8 @@ class Trial:
                 stack.enter_context(torch.autocast(device.type, dtype=autocast, cache_enabled=False))
             if not self.conditions.keeps:
                 stack.enter_context(saved_tensors_hooks(lambda tensor: None, _refuse_backward))
+            if device.type == "cuda":
+                stack.enter_context(self.redirect)
             stack.enter_context(self.probe)
             yield
 

@@ -1,0 +1,37 @@
+"""Run code that names a GPU, as `labels.to("cuda:0")` does, on the GPU of this rank."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch.overrides import TorchFunctionMode
+
+from pipeline.models.tensor_access import function_name
+
+
+class GpuRedirect(TorchFunctionMode):
+    """Replaces every GPU that a torch function is given by `device`.
+
+    Attributes:
+        was_needed: whether it has replaced one.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        super().__init__()
+        self._device, self.was_needed = device, False
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if "device" in kwargs:
+            kwargs = {**kwargs, "device": self._replaced(kwargs["device"])}
+        elif len(args) > 1 and function_name(function) in ("to", "cuda"):
+            args = (args[0], self._replaced(args[1]), *args[2:])
+        return function(*args, **kwargs)
+
+    def _replaced(self, given: Any) -> Any:
+        if not (type(given) is int or (isinstance(given, str | torch.device) and str(given).startswith("cuda"))):
+            return given
+        index = given if type(given) is int else int(str(given).partition(":")[2] or 0)
+        self.was_needed |= index != self._device.index
+        return self._device
