@@ -42,6 +42,16 @@ def in_empty_directory_without_plots(tmp_path, monkeypatch):
     monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
 
 
+class Root(Memory):
+    def __init__(self):
+        super().__init__()
+        self.layers, self.bare = build(), Memory()
+        self.bare.linear = nn.Identity()
+
+    def forward(self, x):
+        return self.layers(self.bare(super().forward(x)))
+
+
 def fit(model, **options):
     return heturun.fit(model, Stream(), learning_rate=RATE, **SGD, **options)
 
@@ -58,10 +68,23 @@ def test_a_run_that_resumes_from_a_background_checkpoint_ends_as_a_plain_loop():
         assert_same_state(state, plain_training(5))
 
 
+def test_the_root_and_modules_without_parameters_keep_their_state_too():
+    def nested():
+        torch.manual_seed(0)
+        return Root()
+
+    fit(nested(), max_steps=2, checkpoint="saved")
+    model = nested()
+    result = fit(model, max_steps=4, resume="saved")
+    for state in (model.state_dict(), result.weights, exported(result.export("export"))):
+        assert_same_state(state, plain_training(4, build=nested))
+
+
 def test_an_own_loop_saves_and_loads_the_state():
     main("loop", "--max-steps", "2")
     main("loop", "--max-steps", "4")
     assert_same_state(exported(), plain_training(4))
+    assert_same_state(torch.load("model-0.pt"), plain_training(4))
 
 
 def test_loading_an_earlier_checkpoint_empties_a_buffer_again():
