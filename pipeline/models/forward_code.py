@@ -16,24 +16,19 @@ from torch import nn
 
 # Their forwards neither unfreeze parameters nor recompute without an attribute that says so.
 LIBRARIES = frozenset({"torch", "transformers", "peft", "timm", "pipeline"})
-_UNFREEZING = frozenset({"requires_grad=", "requires_grad_"})
+UNFREEZING = frozenset({"requires_grad=", "requires_grad_"})
 
 
 def may_unfreeze(block: nn.Module) -> bool:
     """Whether the block's own code may set `requires_grad` while it trains."""
-    return not _names(block).isdisjoint(_UNFREEZING)
-
-
-def sets_requires_grad(function: Callable[..., Any]) -> bool:
-    """Whether a function's own code may set `requires_grad`."""
-    return not _UNFREEZING.isdisjoint(_names_of_function(function))
+    return not _names(block).isdisjoint(UNFREEZING)
 
 
 def may_unfreeze_others(containers: Iterable[nn.Module]) -> bool:
     """Whether the own code of these modules may set `requires_grad` of the parameters below them."""
     kinds: set[type] = {type(module) for module in containers}
     names = {name for kind in kinds for name in _names_of_class(kind)}
-    return bool(names & _UNFREEZING and names & {"parameters", "named_parameters"})
+    return bool(names & UNFREEZING and names & {"parameters", "named_parameters"})
 
 
 def may_recompute(block: nn.Module) -> bool:
@@ -56,7 +51,7 @@ def _names(block: nn.Module) -> set[str]:
         kind: type = type(part)
         found |= _names_of_class(kind)
         for hook in (*part._forward_pre_hooks.values(), *part._forward_hooks.values()):
-            found.update(_names_of_function(hook))
+            found.update(names_of_function(hook))
     return found
 
 
@@ -67,13 +62,13 @@ def _names_of_class(kind: type) -> frozenset[str]:
     while pending:
         method = pending.pop()
         for base in kind.__mro__:
-            new = set(_names_of_function(vars(base).get(method))) - found
+            new = set(names_of_function(vars(base).get(method))) - found
             found |= new
             pending += [name for name in new if name != "__init__"]
     return frozenset(found)
 
 
-def _names_of_function(function: Callable[..., Any] | None, *, follow: bool = True) -> Iterator[str]:
+def names_of_function(function: Callable[..., Any] | None, *, follow: bool = True) -> Iterator[str]:
     """Yield the names used in a function and in the global functions that it calls, including their `__name__`."""
     function = inspect.unwrap(function) if inspect.isroutine(function) else None
     code = getattr(function, "__code__", None)
@@ -84,7 +79,7 @@ def _names_of_function(function: Callable[..., Any] | None, *, follow: bool = Tr
         called = getattr(function, "__globals__", {}).get(name)
         if follow and inspect.isfunction(called):
             yield called.__name__
-            yield from _names_of_function(called, follow=False)
+            yield from names_of_function(called, follow=False)
 
 
 def _names_in(code: CodeType) -> Iterator[str]:

@@ -28,6 +28,7 @@ from pipeline.models.tensor_access import (
     GRAD_FLAGS,
     METADATA,
     function_name,
+    hook_tables,
     placeholder,
     set_value,
     tensors_in,
@@ -111,7 +112,7 @@ class Probe(TorchFunctionMode):
             is_weight = is_plain and is_member and (isinstance(tensor, nn.Parameter) or value.nbytes >= LARGE_BUFFER)
             found[id(tensor)] = _Original(
                 name, tensor, value if is_copied else None, device, is_weight, tensor.requires_grad, tensor.grad,
-                [dict(each) for each in _hooks_of(tensor)], version=tensor._version if is_plain else -1,
+                [dict(each) for each in hook_tables(tensor)], version=tensor._version if is_plain else -1,
             )  # fmt: skip
         return found
 
@@ -195,7 +196,7 @@ class Probe(TorchFunctionMode):
                 if original.value is not None:
                     set_value(tensor, original.value)
                 tensor.grad = original.grad
-                for hooks, before in zip(_hooks_of(tensor), original.hooks, strict=True):
+                for hooks, before in zip(hook_tables(tensor), original.hooks, strict=True):
                     hooks.update(before)
         self._originals = {}
 
@@ -207,16 +208,12 @@ def _plainly() -> Iterator[None]:
         yield
 
 
-def _hooks_of(tensor: Tensor) -> list[dict[int, Any]]:
-    return [{} if hooks is None else hooks for hooks in (tensor._backward_hooks, tensor._post_accumulate_grad_hooks)]
-
-
 def _clear(original: _Original) -> None:
     tensor = original.tensor
     tensor.grad = None
     if tensor.is_leaf and tensor.requires_grad != original.requires_grad:
         tensor.requires_grad = original.requires_grad
-    for hooks in _hooks_of(tensor):
+    for hooks in hook_tables(tensor):
         hooks.clear()
 
 

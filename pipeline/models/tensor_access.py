@@ -81,6 +81,24 @@ def set_value(tensor: Tensor, value: Tensor) -> None:
             tensor._post_accumulate_grad_hooks = accumulation_hooks
 
 
+def hook_tables(tensor: Tensor) -> list[dict[int, Any]]:
+    """Return a tensor's gradient hooks and post-accumulate hooks, as the dicts that autograd reads."""
+    return [{} if hooks is None else hooks for hooks in (tensor._backward_hooks, tensor._post_accumulate_grad_hooks)]
+
+
+@contextmanager
+def without_hooks(tables: Iterable[dict[int, Any]]) -> Iterator[None]:
+    """Run the body with these dicts of hooks empty."""
+    kept = [(hooks, dict(hooks)) for hooks in tables if hooks]
+    for hooks, _ in kept:
+        hooks.clear()
+    try:
+        yield
+    finally:
+        for hooks, before in kept:
+            hooks.update(before)
+
+
 def views_of_others(parameters: Iterable[nn.Parameter]) -> list[tuple[nn.Parameter, nn.Parameter]]:
     """Return (view, base) for each trainable parameter that is a contiguous one's memory in another shape or order.
 

@@ -29,6 +29,7 @@ from pipeline.models.forward_code import may_be_sparse, may_recompute, may_unfre
 from pipeline.models.replay.blocks import fused, instance_of, layers_of
 from pipeline.models.replay.intercept import UnitSeeds
 from pipeline.models.snapshot import Reachable
+from pipeline.models.tensor_access import hook_tables, without_hooks
 from pipeline.stage.blocks import BlockModule, StageOptions, compiler, deferred_norms, prepare
 from pipeline.stage.chunk import Chunk, InFlight
 from pipeline.stage.optim.base import OptimizerFactory, ParamGroups
@@ -40,7 +41,7 @@ from pipeline.stage.recompute import ForwardState
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.stage.split_backward import backward_inputs
 from pipeline.stage.state_dict import EXTRA_STATE, Home, copied, find_homes, model_state, read_homes
-from pipeline.stage.tied_weights import Tie, borrow, run_hooks, without_hooks
+from pipeline.stage.tied_weights import Tie, borrow, run_hooks
 from pipeline.stage.weights import Version, Weights, parameter_refs
 from pipeline.transport.protocol import Tensors
 
@@ -245,7 +246,7 @@ class Stage:
     @contextmanager
     def _accumulating(self, entry: InFlight) -> Iterator[None]:
         """Let a backward add to the gradients so far, through the weights that the micro-batch's forward used."""
-        with self._weights_of(entry), without_hooks(self._tied) if self._tied else nullcontext():
+        with self._weights_of(entry), without_hooks(each for tied in self._tied for each in hook_tables(tied)):
             self.weights.lend_gradients()
             yield
         self.weights.collect_gradients()

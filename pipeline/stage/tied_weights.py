@@ -10,8 +10,7 @@ are sent in one message, over a *link*. A frozen parameter never changes, so it 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import cast
 
@@ -86,23 +85,9 @@ def borrow(
     return list(loans.values())
 
 
-@contextmanager
-def without_hooks(parameters: Iterable[Tensor]) -> Iterator[None]:
-    """Keep the user's gradient hooks from seeing one worker's part of a tied gradient; see `run_hooks`."""
-    tables = (each for tensor in parameters for each in (tensor._backward_hooks, tensor._post_accumulate_grad_hooks))
-    kept = [(hooks, dict(hooks)) for hooks in tables if hooks]
-    for hooks, _ in kept:
-        hooks.clear()
-    try:
-        yield
-    finally:
-        for hooks, before in kept:
-            hooks.update(before)
-
-
 @torch.no_grad()
 def run_hooks(parameter: nn.Parameter, gradient: Tensor) -> Tensor | None:
-    """Return the whole gradient of a tied parameter after the user's hooks, which autograd would call in this order."""
+    """Return a tied parameter's whole gradient after the user's hooks, which must not see one worker's part."""
     for hook in list((parameter._backward_hooks or {}).values()):
         changed = hook(gradient)
         gradient = gradient if changed is None else changed

@@ -28,6 +28,13 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
             f"would share under --pipeline {settings.pipeline}; choose a schedule with one stage per worker"
         )
 
+    for name, stage in model.recipe.plan.assigned_by_stage(plan.counts).items():
+        if stage and task.optimizer is not None and task.optimizer.hooks_mention(name.rpartition(".")[2]):
+            raise UserError(
+                f"a hook of the optimiser uses {name}, which the forward assigns only from stage {stage} on; assign it "
+                "before the first layer, or in the hook"
+            )
+
     def check() -> str:
         with GENERATOR_LOCK, startup_phase("checking the stages against the whole model"):
             return model.check([0, *accumulate(plan.counts[:-1])])

@@ -16,16 +16,20 @@ from typing import Any
 
 import torch
 
+from pipeline.core.host_data import is_host_data
 from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.data.epochs import START_OF_DATA, DataPosition, Segments, StepSchedule
 from pipeline.data.loader import InputSupply, TargetSupply
 from pipeline.data.sampler import ENDLESS, TrainSampler
 from pipeline.errors import UserError, attempt
 from pipeline.hetero.slowdowns import Slowdowns
+from pipeline.models.boundary import from_host_data, to_host_data
+from pipeline.models.replay.cut import CutModel
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.report.training_log import NullTrainingLog
 from pipeline.schedules import program as schedules
+from pipeline.schedules.pipeline_spec import worker_of
 from pipeline.schedules.validator import validate
 from pipeline.sync import make_synchroniser
 from pipeline.train.build_replicas import plan_segments
@@ -36,6 +40,7 @@ from pipeline.train.trainer import Trainer
 from pipeline.transport.protocol import Tensors, Transport
 
 HOST_CHANNEL = "N"  # carries a step's weights before its gradient norm, and its loss after it
+SHARED_ELEMENTS = 4096  # of the largest tensor in an attribute that all stages get after a step
 LOOP_STATE = "loop"  # the key of the caller's own values in a checkpoint
 
 
@@ -258,6 +263,7 @@ class SteppedTrainer(Trainer):
         spec = replace(self._spec, ties_sent_before=True)
         self.executor.run(schedules.program(self.plan.schedule, spec, self.world.stage, numbers))
         means = self._step_means()
+        self._share_assigned_attributes()
         self.steps, self._is_averaged = self.steps + 1, False
         self.samples += sum(len(each) for each in weights)
         self.live_stats.updated(self.samples)
@@ -298,6 +304,24 @@ class SteppedTrainer(Trainer):
         if self.world.is_last_stage:
             self.log.own_loss = means["loss"]
         return means
+
+    def _share_assigned_attributes(self) -> None:
+        """Give all stages the numbers and small tensors that the forward has left in attributes, for the caller."""
+        model = self.task.model
+        if not isinstance(model, CutModel) or self.world.num_stages == 1:
+            return
+        for name, stage in model.recipe.plan.assigned_by_stage(self.plan.counts).items():
+            path, _, key = name.rpartition(".")
+            module, source = model.recipe.template.get_submodule(path), worker_of(stage, self.world.num_stages)
+            value = getattr(module, key, None) if self.world.stage == source else None
+            is_small = isinstance(value, torch.Tensor) and value.numel() <= SHARED_ELEMENTS
+            is_plain = isinstance(value, bool | int | float | str)
+            sent = (value.detach().cpu(),) if isinstance(value, torch.Tensor) and is_small else ()
+            found = self._from_stage(source, (to_host_data(value),) if is_plain else sent)
+            if found and self.world.stage != source:
+                setattr(
+                    module, key, from_host_data(found[0]) if is_host_data(found[0]) else found[0].to(self.world.device)
+                )
 
     def _from_stage(self, source: int, tensors: Tensors) -> Tensors:
         """Return the host tensors of one stage on all stages of this pipeline."""

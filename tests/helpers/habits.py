@@ -439,6 +439,34 @@ def attributes_and_buffers_between_steps():
 
 
 @habit
+def loop_that_reads_what_the_forward_left():
+    def body(net, x):
+        x = through(net, x)
+        net.calls, net.size = getattr(net, "calls", 0) + 1, x.detach().abs().mean()
+        return x
+
+    script = Script(Net(body=body))
+
+    def between(step):
+        script.optimizer.param_groups[0]["lr"] = float(script.model.size) / script.model.calls
+
+    script.between = between
+    return script
+
+
+@habit(refused="a hook of the optimiser uses seen, which the forward assigns only from stage 1 on")
+def optimiser_hook_that_reads_what_the_forward_left():
+    def body(net, x):
+        x = through(net, x)
+        net.seen = getattr(net, "seen", 0) + len(x)
+        return x
+
+    script = Script(Net(body=body))
+    script.optimizer.register_step_pre_hook(lambda sgd, *_: sgd.param_groups[0].update(lr=1 / script.model.seen))
+    return script
+
+
+@habit
 def weights_between_steps():
     model = Net(tied=True)
     slow = [each.detach().clone() for each in model.parameters()]

@@ -25,7 +25,7 @@ from pipeline.models.replay.released import Released, give_value, release
 from pipeline.models.replay.run import Run, outputs_of, run_trial, run_whole
 from pipeline.models.replay.shell import ModuleTree, Shell
 from pipeline.models.replay.trial import CPU, Conditions, trial_of, without_collectives
-from pipeline.models.replay.units import copy_modules
+from pipeline.models.replay.units import copy_modules, held_tensors
 from pipeline.models.snapshot import Reachable, Snapshot
 
 
@@ -152,10 +152,11 @@ class Instance(ModuleTree):
                 if home is not None and home.tensor is not None and home.identity not in done:
                     done.add(home.identity)
                     release(home.tensor, f"{name} is on stage {stages[block]}")
-        own = {name for block in self._built for name in self.names(block)}
-        counters = {name: id(self.model.get_buffer(name)) for name in self.plan.counters}
-        for name in (name for name, key in counters.items() if key not in {counters.get(each) for each in own}):
-            release(self.model.get_buffer(name), f"{name} is on another stage")
+        own = tuple(f"{path}." for block in self._built for path in self.plan.contents[block].units)
+        counters = {name: tensor for name, tensor in held_tensors(self.model) if name in self.plan.counters}
+        used = {id(tensor) for name, tensor in counters.items() if name.startswith(own)}
+        for name in (name for name, tensor in counters.items() if id(tensor) not in used):
+            release(counters[name], f"{name} is on another stage")
         state = {home.identity for home in self.homes.values()}
         buffers = set(map(id, self.model.buffers()))
         for key, (_, tensor) in Reachable(self.model, {"loss": self.recipe.loss}).tensors.items():

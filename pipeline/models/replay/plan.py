@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import sys
+from bisect import bisect_right
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 EXTRA_STATE = "_extra_state"  # torch's key for the result of `get_extra_state`
@@ -64,7 +67,8 @@ class Plan:
         changed: the Python state that a forward changes, as `Snapshot.changes` gives it.
         temporary: the state that a forward changes and then resets, which an abandoned one would leave behind.
         carried: the attributes in which code outside the units keeps values for the next forward.
-        counters: the non-persistent buffers of units that every forward changes.
+        assigned: an attribute that code outside the units assigns in every forward -> the last position of that.
+        counters: the tensors of units, outside the state dict, that every forward changes.
         evaluation_error: why the model cannot be evaluated in stages, or "" if it can; None if that was not tried.
     """
 
@@ -87,5 +91,11 @@ class Plan:
     changed: dict[str, tuple[str, Any]] = field(default_factory=dict)
     temporary: dict[str, tuple[str, Any]] = field(default_factory=dict)
     carried: set[str] = field(default_factory=set)
+    assigned: dict[str, int] = field(default_factory=dict)
     counters: set[str] = field(default_factory=set)
     evaluation_error: str | None = None
+
+    def assigned_by_stage(self, counts: Sequence[int]) -> dict[str, int]:
+        """Return the first stage that makes each of the assignments in `assigned`, given the blocks per stage."""
+        starts = [self.starts[block] for block in accumulate(counts[:-1], initial=0)]
+        return {name: bisect_right(starts, position) - 1 for name, position in sorted(self.assigned.items())}

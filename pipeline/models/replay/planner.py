@@ -17,7 +17,7 @@ from pipeline.models.replay.plan import END, EXTRA_STATE, Contents, Plan, Span
 from pipeline.models.replay.shell import ModuleTree, homes_of
 from pipeline.models.replay.trace import Tracer
 from pipeline.models.replay.trial import Trial, explained
-from pipeline.models.replay.units import find_units, has_extra_state
+from pipeline.models.replay.units import find_units, has_extra_state, held_tensors
 from pipeline.models.tensor_access import views_of_others
 
 Positions = dict[str, set[int]]  # by the path of a unit, or by the full name of a parameter or buffer
@@ -74,21 +74,23 @@ def _trace_training(trial: Trial, plan: Plan, trace: Trace) -> list[Tracer]:
     trial.probe.note_writes()
     inside = tuple(f"{path}." for path in plan.units)
     state = {home.name for home in homes_of(trial.model)}
+    buffers = dict(trial.model.named_buffers())
     counters = [
         name
-        for name, buffer in trial.model.named_buffers()
+        for name, tensor in held_tensors(trial.model)
         if name not in state
         and name.startswith(inside)
-        and (id(buffer) in trial.probe.written or name in first.changed)
+        and (id(tensor) in trial.probe.written or (name in first.changed and name in buffers))
     ]
     if not first.changed and not counters:
         return [first]
     trial.reset()
     first = trace(first.changed)
-    before = {name: trial.model.get_buffer(name).clone() for name in counters}
+    before = {name: tensor.clone() for name, tensor in held_tensors(trial.model) if name in counters}
     second = trace(first.changed)
     second.follow_attributes()
-    plan.counters = {name for name, value in before.items() if not torch.equal(value, trial.model.get_buffer(name))}
+    after = held_tensors(trial.model)
+    plan.counters = {name for name, tensor in after if name in before and not torch.equal(tensor, before[name])}
     return [first, second]
 
 
@@ -115,6 +117,7 @@ def _divide(tree: ModuleTree, tracers: Sequence[Tracer], written: Collection[int
             for name, positions in traced.items():
                 found[name].update(moved[position] for position in positions)
         spans |= {Span(moved[start], moved[stop], reason) for start, stop, reason in tracer.spans}
+        plan.assigned |= {name: moved[position] for name, position in tracer.assigned.items()}
         plan.changed |= tracer.changed
         plan.temporary |= tracer.temporary
     changing = {name for name, home in tree.homes.items() if home.identity in written or name in plan.changed}

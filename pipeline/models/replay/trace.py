@@ -42,7 +42,7 @@ class Tracer(Run):
         state_reads: full name of a parameter or buffer -> the positions at which code outside its unit uses it.
         spans: the positions that must not be separated.
         signatures: position -> what is computed there, and on which shapes.
-        changed, temporary: as in `Plan`.
+        changed, temporary, assigned: as in `Plan`.
     """
 
     def __init__(self, trial: Trial, plan: Plan, watched: Collection[str] = ()) -> None:
@@ -56,6 +56,7 @@ class Tracer(Run):
         self.signatures = defaultdict[int, list[Any]](list)
         self.changed: dict[str, tuple[str, Any]] = {}
         self.temporary: dict[str, tuple[str, Any]] = {}
+        self.assigned: dict[str, int] = {}
         self._stop = END + 1
         self._unit: Unit | None = None  # that is computing
         self._own: set[int] = set()  # the ids of its state
@@ -92,6 +93,9 @@ class Tracer(Run):
         for name, accesses in self._watch.accesses.items():
             spans, is_carried = dependencies(name, [] if name in self._tree.homes else accesses)
             self.spans.update(spans)
+            writes = [each.position for each in accesses if each.is_write and each.unit is None]
+            if writes and name not in self._tree.homes:
+                self.assigned[name] = writes[-1]
             if is_carried:
                 self._plan.carried.add(name)
                 for tensor in tensors_in(self._watch.values[name]):

@@ -9,9 +9,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from pipeline.errors import UserError
 from pipeline.models.global_rng import seeded
+from pipeline.models.tensor_access import without_hooks
 from pipeline.stage.optim.copies import copy_optimizer
 
 PROBE_STEPS = 6  # step-size estimators such as Prodigy's need a few to respond
@@ -67,7 +69,8 @@ def check_independent_updates(optimizer: Optimizer) -> None:
     if type(optimizer).__module__.startswith("torch.optim."):
         return
     try:
-        first, second = _probe(optimizer, 1.0), _probe(optimizer, -300.0)
+        with without_hooks((_global_optimizer_pre_hooks, _global_optimizer_post_hooks)):
+            first, second = _probe(optimizer, 1.0), _probe(optimizer, -300.0)
     except Exception:  # it runs only on a GPU or on its real shapes; any other error comes again in the first step
         return
     if not all(torch.allclose(a, b, rtol=0, atol=0, equal_nan=True) for a, b in zip(first, second, strict=True)):

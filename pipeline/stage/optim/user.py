@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from pipeline.core.options.flags import option
 from pipeline.core.plugins import PLUGIN_SYNTAX
 from pipeline.errors import UserError
-from pipeline.models.forward_code import sets_requires_grad
+from pipeline.models.forward_code import UNFREEZING, names_of_function
 from pipeline.models.snapshot import Reachable
 from pipeline.stage.optim.bound import BoundOptimizer
 from pipeline.stage.optim.checks import check_optimizer
@@ -60,7 +60,11 @@ class UserOptimizer:
     @property
     def may_unfreeze(self) -> bool:
         """Whether a hook of the optimiser may set `requires_grad`."""
-        return any(map(sets_requires_grad, (hook for hooks in self._hooks().values() for hook in hooks.values())))
+        return any(map(self.hooks_mention, UNFREEZING))
+
+    def hooks_mention(self, name: str) -> bool:
+        """Whether the code of a hook of the optimiser uses this name."""
+        return any(name in names_of_function(hook) for hooks in self._hooks().values() for hook in hooks.values())
 
     def _hooks(self) -> dict[str, Any]:
         return {name: each for name, each in vars(self.optimizer).items() if name.endswith("_hooks") and each}
