@@ -7,6 +7,7 @@ trains the named habits one after another, and writes each one's weights, or why
 
 from __future__ import annotations
 
+import copy
 import json
 import sys
 from collections.abc import Callable
@@ -333,6 +334,19 @@ def momentum_encoder():
     model = Net(body=body)
     model.layers[3].requires_grad_(False)
     return Script(model)
+
+
+@habit(refused=r"because the forward changes teacher.\w+, and they all use it")
+def teacher_that_the_loss_updates():
+    model = Net()
+    teacher = copy.deepcopy(model.embed).requires_grad_(False)  # so the first updates change nothing
+
+    def loss(model, batch):
+        for slow, fast in zip(teacher.parameters(), model.embed.parameters(), strict=True):
+            slow.data.lerp_(fast.data, 0.5)
+        return F.cross_entropy(model(batch[0]) - teacher(batch[0]), batch[1])
+
+    return Script(model, loss)
 
 
 @habit(refused="the forward computes gradients")

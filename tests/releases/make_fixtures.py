@@ -13,6 +13,7 @@ PyTorch. Every run leaves a folder RELEASE/NAME beside this script:
     out/, metrics.jsonl, trace/, profile.json, results.json      of the runs that ask for them
 
 3f12d12/short_batch holds checkpoints of `fit` and `Pipeline`; tests/unit/api/test_run_length.py describes their runs.
+3f12d12/profile/levels.json is what `fit(measure=...)` wrote of `levels` in tests/unit/api/test_start_up.py.
 """
 
 from __future__ import annotations

@@ -71,7 +71,6 @@ def _trace_training(trial: Trial, plan: Plan, trace: Trace) -> list[Tracer]:
     """Trace one forward; or two in a row, if it leaves something behind for the next."""
     trial.reset()
     first = trace()
-    trial.probe.note_writes()
     inside = tuple(f"{path}." for path in plan.units)
     state = {home.name for home in homes_of(trial.model)}
     buffers = dict(trial.model.named_buffers())

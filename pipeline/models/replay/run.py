@@ -138,6 +138,8 @@ class Run(TorchFunctionMode):
             sent = [self._outgoing[number].to(device) for number in numbers]
             have_graphs = [tensor.requires_grad for tensor in sent]
             return (to_host_data([self._events, numbers, have_graphs, [tree, paths, everywhere]]), *common, *sent)
+        finally:  # this object may live until the next garbage collection, and must not keep the graph
+            self._outgoing, self._received = {}, {}
 
     def _inputs(self, given: Tensors, paths: dict[int, str]) -> Sequence[Tensor]:
         """Run the first events, whose results are the inputs with the indices in `paths`, and the shared buffers.

@@ -67,6 +67,7 @@ class Tracer(Run):
         self._escaped: Any = WeakIdKeyDictionary()  # tensor made inside a unit -> its position
         self._storages: Any = WeakIdKeyDictionary()  # storage of a result -> its position
         self._derived: Any = WeakIdKeyDictionary()  # untracked tensor with a graph -> the position that it stems from
+        self._foreign_uses = defaultdict[int, set[int]](set)  # id of a parameter outside the model -> positions
         self._previous = 0  # the position of the last event
         self._regions: dict[Any, int] = {}  # frame of a torch.utils.checkpoint call -> the position at its start
         self._outside = Snapshot({})  # the Python state outside the units
@@ -85,7 +86,11 @@ class Tracer(Run):
         for name, accesses in self._watch.accesses.items():
             if name in self._tree.homes:  # a buffer that is assigned anew
                 self.state_reads[name].update(each.position for each in accesses if each.is_write)
-        self._regions, self._state, self._outgoing = {}, {}, {}
+        trial.probe.note_writes()
+        for key in self._foreign_uses.keys() & trial.probe.written:
+            name, positions = trial.probe.reachable.tensors[key][0], self._foreign_uses[key]
+            self.spans.add(Span(min(positions), max(positions), f"the forward changes {name}, and they all use it"))
+        self._regions, self._state = {}, {}
         return self
 
     def follow_attributes(self) -> None:
@@ -128,8 +133,8 @@ class Tracer(Run):
         """Note the tensors that reach a unit other than as arguments, for example through a cache or a closure."""
         reads_values = name not in METADATA and name not in GRAD_FLAGS
         for tensor in tensors:
-            if id(tensor) in self._names and id(tensor) not in self._own and reads_values:
-                self.state_reads[self._names[id(tensor)]].add(self._position)
+            if id(tensor) not in self._own and reads_values:
+                self._note_use(tensor)
             if tensor in self._origins:
                 self._read_result(tensor, metadata_only=not reads_values)
             elif tensor in self._escaped:
@@ -140,6 +145,14 @@ class Tracer(Run):
             if not any(tensor is each for each in tensors) and not self._is_tracked(tensor):
                 self._escaped.setdefault(tensor, self._position)
         return result
+
+    def _note_use(self, tensor: Tensor) -> bool:
+        """Record the use of a tensor that was there before the forward; return whether it is the model's state."""
+        if id(tensor) in self._names:
+            self.state_reads[self._names[id(tensor)]].add(self._position)
+        elif isinstance(tensor, nn.Parameter):
+            self._foreign_uses[id(tensor)].add(self._position)
+        return id(tensor) in self._names
 
     def _check_registered(self, name: str, tensors: Sequence[Tensor], result: Any) -> None:
         for tensor in tensors:
@@ -192,9 +205,12 @@ class Tracer(Run):
         shapes = [(each.shape, each.dtype, each.requires_grad) for each in tensors]
         self.signatures[self._position].append((name if unit is None else _signature(unit), shapes))
         for tensor in tensors:
-            if id(tensor) in self._names:
-                self.state_reads[self._names[id(tensor)]].add(self._position)
-            elif tensor.requires_grad and tensor not in self._origins and not isinstance(tensor, nn.Parameter):
+            if (
+                not self._note_use(tensor)
+                and tensor.requires_grad
+                and tensor not in self._origins
+                and not isinstance(tensor, nn.Parameter)
+            ):
                 self._forbid(self._source_of(tensor), _CUSTOM)
             if tensor in self._origins:
                 self._read_result(tensor)
