@@ -12,10 +12,17 @@ A *unit* is a submodule that is never split, such as a transformer layer (`units
 or, outside units, a torch function that draws random numbers or reads a weight, a floating-point input or the result of
 an event. Everything else (masks, positions, rotary tables) each stage computes for itself from the integer inputs.
 
-    trace.py   one forward per mode finds the order of the units, the possible cuts, and the tensors that cross them
-    run.py     replays, computes and records events; `tape.py` is their format
-    blocks.py  the blocks that the engine sees, and the segment that runs a stage's blocks in one forward
-    meta.py    stands in for the weights of a model that is built on the meta device
-    check.py   compares the cut model with the whole one
-    cut.py     puts these together as a `LayeredModel`
+    intercept.py  hands the calls of units to a handler, for the length of one forward
+    run.py        replays, computes and records events; `tape.py` is their format
+    shell.py      the model as one stage sees it
+    released.py   the weights of other stages
+    blocks.py     the blocks that the engine sees, and the segment that runs a stage's blocks in one forward
+    trial.py      forwards at start-up, which change nothing and hold one unit at a time
+    trace.py      one trial per mode finds the order of the units, and what connects them (`carried.py` for attributes)
+    planner.py    derives the possible cuts, and the state of each block
+    check.py      compares the stages with the whole model
+    meta.py       prepares a model that is built on the meta device
+    cut.py        puts these together as a `LayeredModel`
+
+A model on one stage is one block. Its units are only seeded, and nothing is traced or replayed.
 """
