@@ -48,6 +48,10 @@ def attempt(act: Callable[[], T]) -> T | UserError:
         return error
 
 
+class SampleReadError(OSError):
+    """Reading a sample keeps failing or hangs. Unlike a `UserError`, this is a fault that --max-restarts covers."""
+
+
 class PeerLost(RuntimeError):
     """A peer timed out or its connection broke; this process fails only because another one did."""
 

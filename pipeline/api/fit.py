@@ -84,7 +84,8 @@ def fit(
 
     Raises:
         UserError: the options, the model and the data do not fit together, or do not fit the launched processes.
-        SystemExit: with status 0 after the flags --help, --dry-run or --measure, so that the script goes no further.
+        SystemExit: with status 0 after the flags --help, --dry-run or --measure, so that the script goes no further;
+            also on a rank without the trained weights, because an elastic job has finished while it was lost.
     """
     report_uncaught_errors()
     named = optimizer if isinstance(optimizer, str) else None
@@ -218,6 +219,12 @@ class _FitHooks(RunHooks):
         if self.module is not None:
             for stage in self._copies:
                 put_weights(self.module, stage_weights(stage))
+
+    def left_out(self, trainer: Trainer) -> None:
+        if not self._one_process:  # else the threads that have finished fill the model
+            text = f"the job has finished without rank {trainer.world.rank}, which lacks the trained weights"
+            get_logger(__name__).warning(f"{text}; its script ends here")
+            raise SystemExit(0)
 
     def finish(self, trainer: Trainer) -> None:
         self.steps = trainer.step_schedule.updates_after(trainer.batches)

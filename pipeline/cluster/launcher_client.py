@@ -27,6 +27,7 @@ PROGRESS_EVERY_S = 0.1
 CLOCK_SAMPLES = 8  # the sample with the shortest round trip is used
 
 STOPPED = "stopped"  # key: why the job must stop (too few pipelines are left)
+FINISHED = "finished"  # key: a rank of an elastic job has trained to the end; its script may go on for any time
 SERVER_LOST = "server lost"  # key: a parameter server whose shards other servers took over
 SERVER_RETURNED = "server returned"  # key: a parameter server that has recovered its shards
 COORDINATOR = "coordinator"  # key: the address of the newest coordinator

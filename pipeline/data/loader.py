@@ -26,8 +26,9 @@ from torch import Tensor
 from torch.utils.data import DataLoader, default_collate, get_worker_info
 from torch.utils.data._utils import signal_handling
 
+from pipeline.data.read_retry import read_sample
 from pipeline.data.sampler import EMPTY_KEY
-from pipeline.errors import UserError
+from pipeline.errors import SampleReadError, UserError
 from pipeline.models.criterion import Criterion
 from pipeline.transport.protocol import Tensors
 
@@ -98,8 +99,8 @@ class MicrobatchFeed:
     Otherwise the tensors stay on the samples' device.
 
     Raises, while iterating:
-        UserError: a sample cannot be read, or the workers sent nothing for `timeout_s` seconds (0: no limit). The
-            message names the sample.
+        UserError: a sample is damaged or missing.
+        SampleReadError: an I/O error persists, or the workers sent nothing for `timeout_s` seconds (0: no limit).
         RuntimeError: a worker died.
     """
 
@@ -131,7 +132,7 @@ class MicrobatchFeed:
         for microbatch, loaded in enumerate(self._fetch(), self._keys.start):
             if isinstance(loaded, _ReadError):
                 self.close()  # the traceback keeps this feed alive, and with it the workers
-                raise UserError(loaded.message)
+                raise loaded.kind(loaded.message)
             yield microbatch, loaded if self._normalise is None or not loaded else (self._normalise(loaded[0]),)
 
     def _fetch(self) -> Iterator[Batch | _ReadError]:
@@ -189,7 +190,7 @@ class MicrobatchFeed:
                 _kill_workers(loader)
                 if "timed out" not in str(error):
                     raise
-                raise UserError(
+                raise SampleReadError(
                     f"the data loader processes sent nothing for {self._timeout_s:g} s; "
                     f"{self._samples.describe_reads()}; "
                     "is the file system responding? (--timeout gives it more time, --workers 0 reads without processes)"
@@ -230,11 +231,12 @@ def _kill_workers(loader: Any) -> None:
 class _ReadError:
     """A worker's read error, sent as a value: an exception would arrive wrapped in a traceback."""
 
+    kind: type[Exception]
     message: str
 
 
 class _BatchReader:
-    """Reads and collates one micro-batch, returning a UserError as a value.
+    """Reads and collates one micro-batch, returning a `UserError` or `SampleReadError` as a value.
 
     Each of the `workers` processes writes the index that it is reading to shared memory, for timeout messages.
     """
@@ -254,8 +256,8 @@ class _BatchReader:
     def __getitems__(self, keys: list[tuple[int, int]]) -> Batch | _ReadError:
         try:
             return () if keys == [EMPTY_KEY] else self._read(keys)
-        except UserError as error:
-            return _ReadError(str(error))
+        except (UserError, SampleReadError) as error:
+            return _ReadError(UserError if isinstance(error, UserError) else SampleReadError, str(error))
         finally:
             self._publish_index(-1)
 
@@ -302,7 +304,7 @@ class _BatchReader:
 
     def _one(self, key: tuple[int, int]) -> Batch:
         self._publish_index(key[1])
-        return self._samples[key]
+        return read_sample(lambda: self._samples[key], lambda: self._place(key[1]))
 
 
 def check_same_shapes(tensors: Sequence[Tensor], indices: Sequence[int], where: str = "") -> None:

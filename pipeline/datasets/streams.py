@@ -74,6 +74,7 @@ class StreamReader:
         except (TypeError, NotImplementedError):
             self._size = ENDLESS
         self._iterator: Iterator[Any] | None = None
+        self._failed = False  # the last read raised, after which a generator seems to have ended
         self._epoch = self._next = self._passes = 0
         self._recent: deque[tuple[Any, int]] = deque()  # the samples before `_next`, with their bytes
         self._bytes, self._most_bytes = 0, WINDOW_BYTES
@@ -101,7 +102,8 @@ class StreamReader:
             behind = self._epoch * self._size + self._next - position
             if behind > len(self._recent) and position:  # the start is read again after the first checks
                 self._most_bytes *= 2
-            if self._iterator is None or behind > len(self._recent) or epoch > self._epoch + 1:
+            failed, self._failed = self._failed, True
+            if self._iterator is None or failed or behind > len(self._recent) or epoch > self._epoch + 1:
                 self._recent.clear()
                 self._bytes = 0
                 self._unload()
@@ -115,6 +117,7 @@ class StreamReader:
                 self._begin_epoch(epoch)
             while self._epoch * self._size + self._next <= position:
                 self._advance()
+            self._failed = False
             return self._recent[position - self._epoch * self._size - self._next][0]
 
     def skip(self, epoch: int, index: int, *, seconds: float) -> int:

@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, TensorDataset, get_worker_info
 from pipeline.core.log import get_logger
 from pipeline.core.stateless_rng import draw
 from pipeline.data.loader import Batch, Key
+from pipeline.data.read_retry import read_sample
 from pipeline.datasets.base import Split, Splits, epoch_and_index
 from pipeline.datasets.collate import Collate, Collator
 from pipeline.datasets.counting import Count, checked_count, choose_count
@@ -73,6 +74,9 @@ class BatchSource:
 
     def sample(self, key: tuple[int, int]) -> Any:
         """Return a sample as the data set has it."""
+        return read_sample(lambda: self._read(key), lambda: f"sample {key[1]}")
+
+    def _read(self, key: tuple[int, int]) -> Any:
         if self.stream:
             return self._data.read(*key)
         with seeded_for_sample(self._seed, self._split, key):

@@ -15,6 +15,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from pipeline.coordination.rpc.messages import PROBE
+
 COORDINATES = 1024  # sampled per pipeline
 MAX_PENDING = 32  # the most probes that may be pending
 ROWS = "rows to speaker"
@@ -83,7 +85,7 @@ class ConsensusProbe:
         due = probes(self._last, update, self._every)
         if due:
             sample = self._sample()
-            self._pending |= {number: self._gather(f"consensus/{number}", sample, "all", ROWS) for number in due}
+            self._pending |= {number: self._gather(f"{PROBE}{number}", sample, "all", ROWS) for number in due}
         self._last = max(update, self._last or 0)
         for number in list(self._pending)[:-MAX_PENDING]:  # some replica will never sample
             del self._pending[number]

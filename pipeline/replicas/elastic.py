@@ -31,6 +31,7 @@ from pipeline.data.sampler import TrainSampler
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, PeerLost
 from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic_group import ElasticGroup
+from pipeline.replicas.health import NO_CHECKS, ReplicaHealth
 from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.protocol import Participants, ReplicaState
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, drive_generator, mean_of
@@ -53,6 +54,7 @@ class ElasticReplicas:
         interruptible: whether segments may end early, for unscheduled checkpoints.
         copy_buffers: gives a group the buffers of its first member, and returns False if a member was lost.
         take_group: returns, once, the group whose buffers are to be equal after the last update, if there is one.
+        health: checks the weights before a final average.
         now, pause: the clock and its sleep; the simulators replace them.
 
     Attributes:
@@ -79,6 +81,7 @@ class ElasticReplicas:
         interruptible: bool = False,
         copy_buffers: Callable[[Group], bool] = lambda group: True,
         take_group: Callable[[], Group | None] = lambda: None,
+        health: ReplicaHealth = NO_CHECKS,
         now: Callable[[], float] = perf_counter,
         pause: Callable[[float], object] = sleep,
     ) -> None:
@@ -92,6 +95,7 @@ class ElasticReplicas:
         self._per_replica_momentum, self._follows_team_leader = per_replica_momentum, follows_team_leader
         self._timeout_s, self._now, self._pause = timeout_s, now, pause
         self._interruptible, self._copy_buffers, self._take_group = interruptible, copy_buffers, take_group
+        self._health = health
         self._state: ReplicaState
         self._last_batch_index = 0  # the global index of the last batch trained here
         self._live: Sequence[int] = ()
@@ -124,6 +128,7 @@ class ElasticReplicas:
             self.sync.load_values({})  # some replicas have no checkpoint of their own, so all reset the shared counters
         if restored:
             self._reset_sync()
+        self._health.begin(state.read())
         self.mixer.step = self._steps_before(0)
         state.weights_replaced(0)
 
@@ -168,6 +173,7 @@ class ElasticReplicas:
         self._group.update_peers()
         self._catch_up_on_cuts(welcome.segment)
         self._probe.reset()
+        self._health.rejoined()
         self._dispatcher.life = welcome.generation
         if copied < welcome.segment < len(self._segments.sync_points):
             # The other stages may have begun the segment, and wait for this one. So it runs the segment even if it is
@@ -281,7 +287,7 @@ class ElasticReplicas:
         if self._dispatcher.abandoned:
             raise self._group.client.failure or CoordinatorLost("the coordinator is gone")
         self._group.release_buffers()  # the buffers of updates and of this average differ in size
-        local = self._state.read()
+        local = self._health.before_round(self._state.read(), self.mixer.step)
         mean, members = self._average(local)
         self._group.p2p.memory.clear()
         self._state.write(mean)
@@ -290,6 +296,8 @@ class ElasticReplicas:
         self.mixer.step = self._steps_before(self.segment + 1)
         if self.sync.at_stops == "keep":
             self._local_weights = local
+        else:
+            self._health.after_round(mean)
         self.distance = _distance(local, mean)
         self._group.event_log.note_state(
             "averaged", {"x": mean}, segment=self.segment, members=members, **self.sync.notes()

@@ -177,6 +177,7 @@ class ElasticCollectives:
             following = (world.control.lookup, client)
             DeviceThread(target=follow_successors, args=following, name="failover").start()
         p2p.on_broken = client.suspect
+        client.report_rounds(p2p.current_round)
         event_log.note("hello")
         self.welcome = client.hello()
         event_log.note("welcome", late=self.welcome.late)

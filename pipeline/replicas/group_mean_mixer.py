@@ -83,6 +83,7 @@ class GroupMeanMixer(Mixer):
             super()._start()
             return
         asked, self._asked = self._asked, None
+        self._health.before_round(self._weights.flat_weights(), self.step)
         try:
             group = context.record_group(asked or context.groups.ready(self.step))
         except DEFERRED_ERRORS:
@@ -96,4 +97,5 @@ class GroupMeanMixer(Mixer):
         except GroupBroken:
             context.stats.record_broken()
         else:
+            self._health.after_round(x)
             self._momentum.mixed(self._rate)

@@ -22,6 +22,7 @@ from pipeline.core.peers import Group, Peer
 from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.comm_overlap import EarlyGradientsFactory, IncomingVector
 from pipeline.replicas.flat_params import StageVector
+from pipeline.replicas.health import NO_CHECKS, ReplicaHealth
 from pipeline.replicas.momentum import KeepMomentum, MomentumPolicy
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, CommContext, drive_generator
 from pipeline.stage.executor import NoMixer
@@ -54,6 +55,7 @@ class Mixer:
         momentum: adjusts the optimiser's momentum after mixing.
         early: creates the sender that pushes gradients to parameter servers during the backward pass.
         settle: waits until the pipeline's launched transfers are complete; called before a group is requested.
+        health: checks the weights before other replicas get them.
 
     Attributes:
         step: the number of updates so far; a synchroniser's steps count from 1.
@@ -71,8 +73,9 @@ class Mixer:
         early: EarlyGradientsFactory | None = None,
         now: Callable[[], float] = perf_counter,
         settle: Callable[[], object] = lambda: None,
+        health: ReplicaHealth = NO_CHECKS,
     ) -> None:
-        self._settle = settle
+        self._settle, self._health = settle, health
         self._weights, self._sync, self._comm_context, self._guard = weights, sync, comm_context, guard
         self._background, self._momentum, self._now = background, momentum or KeepMomentum(), now
         self._policy = TIMINGS[sync.timing]
@@ -161,7 +164,7 @@ class Mixer:
 
     def _run_inline(self, generator: Callable[[Tensor], CommGenerator[Tensor]]) -> None:
         """Run a communication generator inline and adopt its result."""
-        x = self._snapshot()
+        x = self._health.screen(self._snapshot())
         result = drive_generator(generator(x), self._comm_context)
         if result is not None and result is not x:
             self._result = result
@@ -206,7 +209,7 @@ class Mixer:
         return self._x
 
     def _run_round(self, x: Tensor, step: int, rate: float, scope: str, asked: Future[Group] | None) -> None:
-        group = None
+        group, x = None, self._health.before_round(x, step)
         if self._sync.partners != "none":
             try:
                 group = self._comm_context.record_group(asked or self._comm_context.groups.ready(step, scope))
@@ -215,6 +218,7 @@ class Mixer:
         result = drive_generator(self._sync.mix(x, step, group, learning_rate=rate), self._comm_context)
         if result is None or result is x:
             return
+        self._health.after_round(result)
         if self._sync.timing == "blocking":
             self._result = result
         else:
@@ -278,7 +282,7 @@ class Mixer:
     def _answer(self, peer: Peer, payload: Payload, stream: str) -> Payload | None:
         """Serve a peer's request, on a p2p reader thread. Returns None while no weights are published."""
         with self._lock:
-            if self._published is None:
+            if self._published is None or not self._health.may_share(self._published):
                 return None
             given, delta = self._sync.answer(self._published, payload, stream)
             self._add_locked(delta, self.step)

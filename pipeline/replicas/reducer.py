@@ -29,6 +29,7 @@ from pipeline.replicas.all_reduce import AllReduce, BucketSpec, Patience, TorchA
 from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.comm_overlap import EarlyGradientsFactory, IncomingVector
 from pipeline.replicas.flat_params import StageVector
+from pipeline.replicas.health import NO_CHECKS, ReplicaHealth
 from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, CommContext, drive_generator
 from pipeline.replicas.unused import UnusedParameters
@@ -229,6 +230,7 @@ class SynchroniserReducer:
         find_unused_parameters: leave None as the gradient of parameters that no replica used, instead of zeros.
         uneven: whether batches of equal size may have different normalisers (`Criterion.uneven`).
         ends_epoch: whether an update, from 1, is the last of an epoch, whose batches may differ in size.
+        health: checks the gradient before other replicas get it.
     """
 
     def __init__(
@@ -245,7 +247,9 @@ class SynchroniserReducer:
         find_unused_parameters: bool = False,
         uneven: bool = True,
         ends_epoch: Callable[[int], bool] = lambda step: False,
+        health: ReplicaHealth = NO_CHECKS,
     ) -> None:
+        self._health = health
         self._parts = vector.parts if find_unused_parameters else ()
         self._uneven, self._ends_epoch = uneven, ends_epoch
         self._weights, self._vector, self._sync, self._comm_context = weights, vector, sync, comm_context
@@ -320,7 +324,7 @@ class SynchroniserReducer:
         started, self._combined = self._now(), group
         slots, gradients = self._weights.slots, self._weights.gradients
         present = {slot.name: g for slot, g in zip(slots, gradients, strict=True) if g is not None}
-        flat = self._vector.joined(present) if self._early is None else self._early.finish()
+        flat = self._health.screen(self._vector.joined(present)) if self._early is None else self._early.finish()
         unused = [part for part in self._parts if part.name not in present or part.name in decay_only]
         if (
             self._background_runner is not None and not unused

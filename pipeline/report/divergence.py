@@ -7,6 +7,7 @@ loss     2.1   nan   2.0   inf   nan   nan      three in a row: --nan stop ends 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 from pipeline.errors import UserError
 
@@ -14,12 +15,19 @@ MAX_NON_FINITE = 3  # consecutive non-finite losses that count as divergence
 
 
 class DivergenceCheck:
-    """Checks a run's losses in order; `policy` is "stop", "warn" or "off"."""
+    """Checks a run's losses in order; `policy` is "stop", "warn" or "off".
 
-    def __init__(self, policy: str) -> None:
-        self._policy = policy
+    `recover` is called before a run is stopped, and returns whether this pipeline will copy a healthy replica instead.
+    """
+
+    def __init__(self, policy: str, recover: Callable[[], bool] = lambda: False) -> None:
+        self._policy, self._recover = policy, recover
         self._first = 0.0  # the update of the first of them
         self._bad = 0  # consecutive non-finite losses
+
+    def reset(self) -> None:
+        """Forget the losses so far."""
+        self._bad = 0
 
     def see(self, update: float, loss: float) -> str | None:
         """Check an update's loss, and return a warning or None.
@@ -36,6 +44,9 @@ class DivergenceCheck:
             return None
         text = f"the loss is not finite any more since update {self._first:.0f} ({self._bad} in a row)"
         if self._policy == "stop":
+            if self._recover():
+                self.reset()
+                return None
             raise UserError(
                 f"{text}: the training has diverged; give a lower --learning-rate, a longer warm-up or "
                 "--clip-grad-norm, or continue with --nan warn"

@@ -131,6 +131,7 @@ class TrainingLog:
         own_writer: gets every event on this rank, and two of this pipeline alone: `update`, whose sums may still be on
             the device, and `pipeline`, its means over an epoch.
         clock: the clock, in seconds.
+        recover: as for `DivergenceCheck`.
     """
 
     def __init__(
@@ -150,12 +151,14 @@ class TrainingLog:
         resumed: bool = False,
         own_writer: ScalarWriter | None = None,
         clock: Callable[[], float] = perf_counter,
+        recover: Callable[[], bool] = lambda: False,
     ) -> None:
         self._settings, self._step_schedule, self._is_logging_rank = settings, step_schedule, is_logging_rank
         self._listeners, self._length = listeners, length
         self._rate, self._clock, self._progress = rate, clock, progress
         self._busy_s, self._device = busy_s, device
-        self._names, self._means, self._watch = criterion.names, criterion.means, DivergenceCheck(settings.nan)
+        self._names, self._means = criterion.names, criterion.means
+        self._watch = DivergenceCheck(settings.nan, recover)
         means = tuple(criterion.means({}))
         writers = [
             LoggingRankWriter(
@@ -194,6 +197,8 @@ class TrainingLog:
     def joined(self) -> None:
         """Discard the open window after this pipeline has (re)joined, since its speed would be wrong."""
         self._since, self._window = None, []
+        self._read(check=False)  # these losses are of the weights that it had before
+        self._watch.reset()
 
     def paused(self, seconds: float) -> None:
         """Exclude the time of a validation or checkpoint from all speeds."""
@@ -264,7 +269,7 @@ class TrainingLog:
         every, per_epoch = self._settings.disp_batches, self._step_schedule.batches_per_epoch
         return line_due(before, self._batches, every=every, per_epoch=per_epoch)
 
-    def _read(self) -> None:
+    def _read(self, *, check: bool = True) -> None:
         """Read this pipeline's sums from the device, which waits for it."""
         rows = self._unread.take()
         sums_read = rows.sums()
@@ -274,7 +279,7 @@ class TrainingLog:
         self._updates.clear()
         if own:
             self.own_loss = self._means(sums_read)["loss"]
-        for update, sums in own:
+        for update, sums in own if check else ():
             if sums.get("samples") == 0:  # all labels were ignored: there is no loss, and nothing has diverged
                 continue
             warning = self._watch.see(update, self._means(sums)["loss"])

@@ -22,6 +22,7 @@ from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.group_mean_mixer import GroupMeanMixer, is_plain_group_mean
+from pipeline.replicas.health import NO_CHECKS, ReplicaHealth
 from pipeline.replicas.mixers import DirectMixer, Mixer, NullMixer, ReceivingMixer
 from pipeline.replicas.momentum import (
     DecayFirstReducer,
@@ -42,6 +43,7 @@ from pipeline.sync.factory import momentum_before_compression
 from pipeline.sync.parameter_server.dist_async import DistAsync
 from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.protocol import begin_anew, pushes_early
+from pipeline.sync.registry import is_elastic
 from pipeline.train.plan import RunPlan, Task, make_sampler, partitioned_order, samples_read
 from pipeline.train.stateful import Stateful, SynchroniserState
 from pipeline.transport.protocol import Transport
@@ -55,6 +57,7 @@ class SyncComponents:
 
     replicas: Replicas
     stateful: tuple[Stateful, ...] = ()
+    health: ReplicaHealth = NO_CHECKS
 
 
 def plan_segments(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Segments, TrainSampler]:
@@ -143,11 +146,12 @@ def _elastic(
     sync = make_synchroniser(settings)
     vector = _make_vector(settings, sync, stage)
     mixes = "parameters" in sync.acts_on
-    mixer = _make_mixer(plan, sync, stage, vector, collectives, guard, transport) if mixes else NullMixer()
+    health = _make_health(plan, sync, vector, collectives)
+    mixer = _make_mixer(plan, sync, stage, vector, collectives, guard, transport, health) if mixes else NullMixer()
     dispatcher = BatchDispatcher(
         elastic_group.client, transport, stage=world.stage, stages=world.num_stages, accumulate=settings.accumulate
     )
-    reducer = _make_reducer(plan, sync, stage, vector, collectives, mixer, uneven=uneven)
+    reducer = _make_reducer(plan, sync, stage, vector, collectives, mixer, health, uneven=uneven)
     in_lockstep = sync.acts_on == {"gradients"} and settings.team == 1
     replicas = ElasticReplicas(
         elastic_group,
@@ -175,8 +179,20 @@ def _elastic(
         interruptible=settings.checkpoint is not None,
         copy_buffers=partial(SharedBuffers(stage).exchange, context=elastic_group.comm_context),
         take_group=cast(SynchroniserReducer, reducer).take_group if in_lockstep else lambda: None,
+        health=health,
     )
-    return SyncComponents(replicas, (SynchroniserState(sync, vector),))
+    return SyncComponents(replicas, (SynchroniserState(sync, vector),), health)
+
+
+def _make_health(
+    plan: RunPlan, sync: FullSynchroniser, vector: StageVector, collectives: ElasticCollectives
+) -> ReplicaHealth:
+    """Return the checks of this replica; none where gradients reach servers before they can be checked."""
+    settings, world = plan.settings, collectives.world
+    if settings.nan == "off" or not is_elastic(settings.synchroniser) or sync.sends_early or sync.updates_elsewhere:
+        return NO_CHECKS
+    name = f"stage {world.stage} of pipeline {world.pipeline}"
+    return ReplicaHealth(collectives.elastic_group.client, weights=vector.weights, name=name)
 
 
 def _make_vector(settings: AveragingConfig, sync: FullSynchroniser, stage: Stage) -> StageVector:
@@ -198,6 +214,7 @@ def _make_reducer(
     vector: StageVector,
     collectives: ElasticCollectives,
     mixer: WeightMixer,
+    health: ReplicaHealth,
     *,
     uneven: bool,
 ) -> Reducer:
@@ -215,6 +232,7 @@ def _make_reducer(
         find_unused_parameters=True,
         uneven=uneven,
         ends_epoch=lambda step: plan.step_schedule.ends_epoch(plan.step_schedule.batch_after(step)),
+        health=NO_CHECKS if plan.settings.amp == "fp16" else health,  # loss scaling makes gradients overflow
     )
     if momentum_before_compression(plan.settings):
         return cast(Reducer, DecayFirstReducer(make(), stage, weight_decay=plan.settings.weight_decay))
@@ -252,6 +270,7 @@ def _make_mixer(
     collectives: ElasticCollectives,
     guard: AbstractContextManager[Any],
     transport: Transport,
+    health: ReplicaHealth,
 ) -> Mixer:
     on_device = mixes_on_device(plan.settings.replica_transport, sync)
     if on_device:
@@ -279,6 +298,7 @@ def _make_mixer(
         momentum=_momentum_policy(plan.settings, sync, stage),
         early=_early_gradients(stage, vector, background) if pushes else None,
         settle=transport.settle if on_device else lambda: None,
+        health=health,
     )
 
 

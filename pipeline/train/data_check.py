@@ -11,6 +11,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -20,6 +21,7 @@ from pipeline.core.log import get_logger
 from pipeline.core.startup import report_progress
 from pipeline.core.stateless_rng import draw
 from pipeline.data.loader import Comparable
+from pipeline.data.read_retry import read_sample
 from pipeline.errors import UserError
 from pipeline.replicas.collectives import Collectives
 from pipeline.train.plan import Split, Task, is_stream
@@ -62,9 +64,10 @@ def fingerprint(split: Split | None) -> DataFingerprint:
 
 def _compared_labels(split: Split) -> Iterator[tuple[int, Tensor]]:
     targets = split.targets
+    read = targets.compared if isinstance(targets, Comparable) else lambda index: targets[0, index]
     for index in _compared_indices(min(split.size, COMPARED_LABELS) if is_stream(split) else split.size):
         try:
-            labels = targets.compared(index) if isinstance(targets, Comparable) else targets[0, index]
+            labels = read_sample(partial(read, index), partial("sample {}".format, index))
         except UserError:  # a damaged sample is reported by the stage that needs it
             labels = ()
         yield from ((index, label) for label in labels)

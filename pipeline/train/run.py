@@ -7,7 +7,7 @@ import gc
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import torch
 
 from pipeline.cluster.cpu_limits import threads_per_worker
+from pipeline.cluster.launcher_client import FINISHED
 from pipeline.cluster.malloc_tuning import keep_freed_memory
 from pipeline.cluster.signals import saving_on_signals
 from pipeline.cluster.world import World
@@ -65,6 +66,7 @@ from pipeline.train.stage_check import check_stages
 from pipeline.train.thread_launcher import run_threads
 from pipeline.train.trainer import Trainer
 from pipeline.train.user_optimizer import check_synchroniser
+from pipeline.train.watchdog import ending_if_hung
 from pipeline.transport import choose_transport, device_waiter, needs_launch_order
 from pipeline.transport.protocol import Transport
 
@@ -151,14 +153,15 @@ def train_rank(
     world = collectives.world
     plan, task, transport, slowdowns, machine = prepare_rank(settings, task, collectives, transport, hooks=hooks)
     trainer = Trainer(plan, task, collectives, transport, slowdowns)
-    checkpoints, trace_failure, summary_failure = trainer.checkpoints, "", ""
-    with _closing_if_preempted(trainer), checkpoints.open():
+    checkpoints, trace_failure, summary_failure, finished = trainer.checkpoints, "", "", False
+    with ExitStack() as watched, _closing_if_preempted(trainer), checkpoints.open():
         if not collectives.joined_late:  # else it copies a live replica
             checkpoints.load()
         hooks.after_load(trainer)
         position_stream(plan, task, collectives)
         gc.freeze()  # else a collection scans all that was loaded in the middle of a step, and the other ranks wait
         collectives.barrier()
+        watched.enter_context(ending_if_hung(trainer))  # not before: skipping a stream may take any time
         started = perf_counter()
         with machine.until_preempted(), trainer.interrupts.watching():
             trainer.run()
@@ -170,9 +173,14 @@ def train_rank(
                 trace_failure = write_trace(trainer)
                 summary_failure = write_summary(trainer)
                 hooks.finish(trainer)
+                finished = True
+    if finished and collectives.is_elastic and world.control is not None:
+        world.control.publish(FINISHED, "")
     trainer.progress.close()
     collectives.close()
     checkpoints.raise_if_failed(trace_failure, summary_failure)
+    if not finished:
+        hooks.left_out(trainer)
 
 
 def prepare_process(settings: Settings, world: World) -> None:

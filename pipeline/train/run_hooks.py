@@ -21,5 +21,8 @@ class RunHooks:
     def finish(self, trainer: Trainer) -> None:
         """Called at the end on the ranks that are still in the job; all replicas have the same weights."""
 
+    def left_out(self, trainer: Trainer) -> None:
+        """Called last on a rank that has not completed `finish`, because the job has ended without its pipeline."""
+
 
 NO_HOOKS = RunHooks()

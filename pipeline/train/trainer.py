@@ -361,7 +361,7 @@ class Trainer:
             uneven=task.criterion.uneven,
         )
         self.replicas, self.interrupts = components.replicas, Interrupts(plan, collectives, components.replicas)
-        self.lr_scheduler = self._make_lr_scheduler()
+        self._health, self.lr_scheduler = components.health, self._make_lr_scheduler()
         self.cuda_timer = self._make_cuda_timer()
         self._end_step = self.recorder.end_step if self.cuda_timer is None else self.cuda_timer.end_step
         self.hooks = Hooks(
@@ -500,6 +500,7 @@ class Trainer:
             run_name=collectives.agree_on_run_name(run_name(self.settings.name, now=datetime.now())),
             resumed=self.plan.resume is not None or collectives.joined_late,  # append to what others have written
             own_writer=None if self.task.listen is None else self.task.listen(self.world.pipeline),
+            recover=self._health.stay_out,
         )
 
 

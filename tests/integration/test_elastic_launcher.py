@@ -37,7 +37,7 @@ from heturun.launch.supervisor.elastic_policy import (
 from heturun.launch.supervisor.root_cause import SETTLE_S, RootCause
 from pipeline.cluster.channel import LOST_S, OUTAGE_S, Channel, listen
 from pipeline.cluster.cipher import Cipher
-from pipeline.cluster.launcher_client import COORDINATOR_SERVING
+from pipeline.cluster.launcher_client import COORDINATOR_SERVING, FINISHED, STOPPED
 from pipeline.placement import Placement, cpu
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import children_of, clean_environment, heturun, job, program, with_coordinator
@@ -198,6 +198,20 @@ def test_root_cause_is_the_primary_failure_when_all_pipelines_are_lost() -> None
     assert told.verdict(3.0) is None
     told.at(4.0, Failed(2, "OSError: the disk is gone", secondary=False, status=1), *exit_events(2, 1))
     assert told.verdict(4.0) == TooFewPipelines(0, 1, RootCause(2, 1, "OSError: the disk is gone"))
+
+
+def test_script_that_goes_on_after_training_is_waited_for() -> None:
+    told = Harness()
+    told.at(1.0, Published(2, FINISHED, ""), *exit_events(0), *exit_events(1))
+    assert not told.at(1.0 + 100 * END_S) and not told.job_state.over
+
+
+def test_job_that_the_coordinator_has_stopped_ends_although_its_pipelines_are_frozen() -> None:
+    told = Harness(stop_s=50)
+    told.at(1.0, Published(4, STOPPED, "0 of 2 pipelines are left"))
+    assert told.job_state.next_deadline(1.0) == 51.0 and not told.at(50.0)
+    told.at(51.0)
+    assert isinstance(told.verdict(51.0 + SETTLE_S), TooFewPipelines)
 
 
 def test_pipeline_restarts_once_all_its_ranks_exit_up_to_max_restarts() -> None:

@@ -9,8 +9,9 @@ the coordinator fails                    RestartHelper, until three replacements
 a helper fails and may not restart       the workers get its role's `grace_s` to exit by themselves
   unless: a fully replicated server      DropServer; once evicted it restarts as often as a pipeline may,
                                          and recovers its shards from their replicas
-a pipeline finishes successfully         the others get END_S, since a frozen one would never finish;
-                                         those on unresponsive hosts are not waited for
+a pipeline finishes successfully         those that have not finished training get END_S, since a frozen one never
+                                         would; those on unresponsive hosts are not waited for
+the coordinator stops the job            the pipelines get --timeout to save and exit, for the same reason
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from typing import NamedTuple
 from heturun.launch.events import Elastic, HostUnresponsive, JobEvent, Lost, Published, Signalled
 from heturun.launch.roles import Helper
 from heturun.launch.supervisor.root_cause import SETTLE_S, RankStates, RootCause
-from pipeline.cluster.launcher_client import COORDINATOR_SERVING, SERVER_LOST, SERVER_RETURNED, STOPPED
+from pipeline.cluster.launcher_client import COORDINATOR_SERVING, FINISHED, SERVER_LOST, SERVER_RETURNED, STOPPED
 from pipeline.core.server_ring import ServerRing
 
 HOST_UNREACHABLE = "its host is down or unreachable"
@@ -37,11 +38,13 @@ class FaultPolicy(NamedTuple):
         min_replicas: fewer pipelines end the job; None uses the value that the processes report.
         max_restarts: restarts allowed per pipeline or, if the job is not elastic, of the whole job.
         start_s: time for the processes of a (re)started pipeline to start.
+        stop_s: time for the pipelines to exit after the coordinator has stopped the job.
     """
 
     min_replicas: int | None = None
     max_restarts: int = 0
     start_s: float = 60.0
+    stop_s: float = 300.0
 
 
 class NotifyHelpers(NamedTuple):
@@ -114,7 +117,7 @@ class PipelineLoss(NamedTuple):
 class PipelineState:
     """State of one pipeline's current incarnation, and how far its loss has been handled.
 
-    `silent` holds the ranks whose hosts are currently unresponsive.
+    `silent` holds the ranks whose hosts are currently unresponsive. `trained`: it has trained to the end.
     """
 
     number: int
@@ -125,11 +128,14 @@ class PipelineState:
     lost: bool = False
     gone: bool = False
     silent: frozenset[int] = frozenset()
+    trained: bool = False
 
     def after(self, event: JobEvent, now: float) -> PipelineState:
         """Return the state after `event`; events of other incarnations are ignored."""
         if getattr(event, "incarnation", self.incarnation) != self.incarnation:
             return self
+        if isinstance(event, Published) and event.key == FINISHED and event.rank in self.outcome.ranks:
+            return replace(self, trained=True)
         if isinstance(event, HostUnresponsive):
             ranks = frozenset(event.ranks) & frozenset(self.outcome.ranks)
             return replace(self, silent=self.silent | ranks if event.silent else self.silent - ranks)
@@ -235,6 +241,7 @@ class SupervisorState:
         elastic: the minimum number of pipelines that the processes reported; None until all have started training.
         losses: the pipeline losses so far, in order.
         end_by: deadline for the remaining pipelines once one has finished.
+        stop_by: deadline for all pipelines once the coordinator has stopped the job.
         stopped: the coordinator found too few pipelines left, so none is restarted.
         server_copies: the replication factor of the parameter servers' shards.
     """
@@ -247,6 +254,7 @@ class SupervisorState:
     elastic: int | None = None
     losses: tuple[PipelineLoss, ...] = ()
     end_by: float = inf
+    stop_by: float = inf
     stopped: bool = False
     server_copies: int = 1
 
@@ -276,7 +284,7 @@ class SupervisorState:
             begins = self.elastic is None and not self._at_fault.failures
             return replace(self, elastic=event.min_replicas) if begins else self
         if isinstance(event, Published) and event.key == STOPPED:
-            return replace(self, stopped=True)
+            return replace(self, stopped=True, stop_by=min(self.stop_by, now + max(END_S, self.rules.stop_s)))
         if isinstance(event, Signalled):
             return self
         if isinstance(event, HostUnresponsive) and event.silent and self.elastic is None:
@@ -341,13 +349,16 @@ class SupervisorState:
         return replace(self.whole, failures=tuple(c for c in self.whole.failures if c.rank not in excused))
 
     def _at(self, now: float) -> SupervisorState:
-        """Once a pipeline has finished, give up on the others that are unreachable or past `end_by`."""
+        """Give up on all pipelines past `stop_by`; once one has finished, on those unreachable or past `end_by`."""
+        if now >= self.stop_by:
+            reason = "it did not exit after the coordinator had stopped the job"
+            return replace(self, pipelines=tuple(pipeline.abandoned(reason, now) for pipeline in self.pipelines))
         finished = any(pipeline.outcome.over and not pipeline.outcome.failures for pipeline in self.pipelines)
         if self.elastic is None or not finished:
             return self
         end_by = min(self.end_by, now + END_S)
         late = f"it had not ended {END_S:g} s after the others" if now >= end_by else None
-        reasons = [HOST_UNREACHABLE if pipeline.unreachable else late for pipeline in self.pipelines]
+        reasons = [HOST_UNREACHABLE if p.unreachable else None if p.trained else late for p in self.pipelines]
         pipelines = [
             p if reason is None else p.abandoned(reason, now) for p, reason in zip(self.pipelines, reasons, strict=True)
         ]
@@ -464,7 +475,7 @@ class SupervisorState:
             times.append(self._at_fault.next_deadline(now))
             return min((time for time in times if time is not None and time < inf), default=None)
         times = [pipeline.next_deadline(now) for pipeline in self.pipelines]
-        times.append(self.end_by if now < self.end_by and not self.closed else None)
+        times += [when for when in (self.end_by, self.stop_by) if now < when and not self.closed]
         times.append(self._settled_at if self.left < self.wanted else None)
         return min((time for time in times if time is not None and time < inf), default=None)
 

@@ -584,6 +584,7 @@ def run_job(
 ) -> int:
     """Run the job of `plan`; return 0, the exit status of the first failing rank, or 128 + signal."""
     rules = FaultPolicy(min_replicas, max_restarts, START_S if timeout_s is None else timeout_s)
+    rules = rules._replace(stop_s=timeout_s or rules.stop_s)
     mpirun = choose(launcher, plan)
     job: Job | None = None
     status: int | None = None

@@ -182,6 +182,8 @@ class AdaptiveWait:
     def _expect(self, pipeline: int, began: float, like: _History) -> None:
         turn = self._workers[pipeline].turn = self._workers[pipeline].turn + 1
         heappush(self._expected, (began + like.typical_s, began + like.late_s, pipeline, turn))
+        if len(self._expected) > 4 * len(self._workers):  # `deadline` drops outdated entries, but may never be called
+            self._expected = sorted(each for each in self._expected if self._workers[each[2]].turn == each[3])
 
     def answered(self, pipeline: int, now: float, *, size: int, held: bool) -> None:
         worker = self._workers[pipeline]

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from typing import Any
 
@@ -16,6 +16,7 @@ from pipeline.coordination.rpc.messages import (
     AwaitClock,
     BeginSegment,
     CutSegment,
+    Diverged,
     FindStateSource,
     GatherValue,
     JoinFinal,
@@ -81,6 +82,10 @@ class ClientApi(ABC):
         failure = self._session.failure
         return None if failure is None else failure()
 
+    def report_rounds(self, current_round: Callable[[], tuple[tuple[int, ...], float]]) -> None:
+        """Have heartbeats report `Communicator.current_round`, so that the coordinator knows who waits for whom."""
+        self._session.current_round = current_round
+
     @abstractmethod
     def ask(self, request: Message) -> Future[Any]:
         """Send a request of `messages.REQUESTS`, and return the future of its reply.
@@ -112,6 +117,10 @@ class ClientApi(ABC):
     def leave(self) -> Future[None]:
         """Take this pipeline out of the job, which continues as if it were lost."""
         return self.ask(Leave())
+
+    def diverged(self) -> Future[None]:
+        """Report values that are not finite. Fails with `Fenced` if this pipeline is to copy a healthy one."""
+        return self.ask(Diverged())
 
     def ready(self, step: int, scope: str = "") -> Future[Group]:
         """Request a group to average with. A pipeline that is not live gets a group of one."""

@@ -18,6 +18,8 @@ from pipeline.coordination.rpc.codec import Message
 
 MAX_WORKERS = 1 << 20  # per job
 FRAME_BYTES = 1 << 20  # the longest message that the coordinator accepts
+HANG_CHECKS = 20  # heartbeats, and checks for hung pipelines, per timeout at least
+PROBE = "consensus/"  # begins the keys of gathers that no worker waits for
 MAX_IN_FLIGHT = 128  # unanswered requests per worker; must exceed the number that wait for other workers
 
 
@@ -139,6 +141,10 @@ class SegmentRange(NamedTuple):
 
 class Leave(NamedTuple):
     """Take this worker's pipeline out of a job that continues."""
+
+
+class Diverged(NamedTuple):
+    """Report values that are not finite. The reply is the refusal "fenced" if the pipeline is to copy a healthy one."""
 
 
 class NextBatch(NamedTuple):
@@ -310,6 +316,7 @@ REQUESTS: dict[str, RequestKind] = {
     "batch": RequestKind(NextBatch, BatchGranted, survives_fence=True),  # all stages need the same reply
     "cut": RequestKind(CutSegment, SegmentRange, survives_fence=True),  # likewise
     "leave": RequestKind(Leave, Ack, survives_fence=True, survives_stop=True),
+    "diverged": RequestKind(Diverged, Ack),
     "ready": RequestKind(JoinGroup, GroupFormed),
     "final": RequestKind(JoinFinal, GroupFormed),
     "wave": RequestKind(WavePushed, ClockTime),
@@ -358,11 +365,16 @@ class RequestHeader(NamedTuple):
 
 
 class Ping(NamedTuple):
-    """A heartbeat. After a reconnection (`anew`), the `Pong` is followed by a `MembershipSnapshot`."""
+    """A heartbeat. After a reconnection (`anew`), the `Pong` is followed by a `MembershipSnapshot`.
+
+    `partners` are the members of the peer-to-peer round that the worker has been in for `waited_s` seconds, if any.
+    """
 
     generation: int
     acked: int = 0
     anew: bool = False
+    partners: tuple[int, ...] = ()
+    waited_s: float = 0.0
 
 
 # --- notifications

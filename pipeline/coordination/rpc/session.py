@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from pipeline.coordination.rpc.codec import Malformed, Message
 from pipeline.coordination.rpc.errors import Replaced, Welcome, error_of
 from pipeline.coordination.rpc.messages import (
+    HANG_CHECKS,
     MAX_IN_FLIGHT,
     REQUESTS,
     Ack,
@@ -115,6 +116,7 @@ class Session:
         lost_servers, returned_servers: the lost parameter servers, and the addresses of those that came back.
         failure: makes the error with which all further requests fail, if any.
         ended: whether the session is closed.
+        current_round: returns what heartbeats report of the worker's peer-to-peer round (`Ping`).
     """
 
     def __init__(
@@ -134,6 +136,7 @@ class Session:
         self.returned_servers: Mapping[int, str] = {}
         self.failure: Failure | None = None
         self.ended = False
+        self.current_round: Callable[[], tuple[tuple[int, ...], float]] = lambda: ((), 0.0)
         self.state_source = -1  # the pipeline last named as the source of state
         self.max_silence_s = max_silence_s or max(MIN_SILENCE_S, 5 * hello.rules.heartbeat_timeout_s)
         self.coordinator = coordinator
@@ -273,14 +276,15 @@ class Session:
             return False
         if now >= self.next_wake:
             self._pings.append(self._ping())
-            self.next_wake = now + self._ping_s
+            self.next_wake = now + min(self._ping_s, self.hello.timeout_s / HANG_CHECKS)
         if silence_s < 2 * self._ping_s or now - self._renewed < 2 * self._ping_s:
             return False
         self._renewed = now
         return True
 
     def _ping(self, *, anew: bool = False) -> Payload:
-        return self._serializer.encode_ping(Ping(self.generation, next(iter(self._waiting), self._asked + 1), anew))
+        acked = next(iter(self._waiting), self._asked + 1)
+        return self._serializer.encode_ping(Ping(self.generation, acked, anew, *self.current_round()))
 
     # --- in: the coordinator's messages
 

@@ -16,6 +16,7 @@ from pipeline.coordination.rpc.messages import (
     Bye,
     ClockTime,
     CutSegment,
+    Diverged,
     ExtendDeadlines,
     FindStateSource,
     ForwardedValue,
@@ -90,6 +91,13 @@ def leave(job: JobState, requester: Requester, request: Leave, now: float) -> Me
     if job.is_live(requester.member):
         job.lose(job.membership.pipeline_of(requester.member), "it was pre-empted, and has left", now)
     return Ack()
+
+
+def diverged(job: JobState, requester: Requester, request: Diverged, now: float) -> Message:
+    member = requester.member
+    if job.is_live(member):
+        job.diverged(member, now)
+    return Ack() if job.is_live(member) else Refusal("fenced", job.membership.pipeline_of(member).why)
 
 
 def state_source(job: JobState, requester: Requester, request: FindStateSource, now: float) -> Message:
@@ -243,6 +251,7 @@ HANDLERS: dict[type[Message], Handler] = {
     BeginSegment: begin,
     Bye: bye,
     CutSegment: cut,
+    Diverged: diverged,
     ExtendDeadlines: extend,
     FindStateSource: state_source,
     GatherValue: gather,

@@ -1,22 +1,25 @@
 """The state of a job at the coordinator, and the consequences of each membership change.
 
 request ──► `accept`: fenced, or a duplicate? ──► its handler ──► reply now, or later
-silence, a suspicion, the launcher's notice, a new incarnation ──► `lose` ──┐
+silence, a hang, a suspicion, the launcher's notice, a restart ──► `lose` ──┐
 state copied, segment begun, bye ──► `admit` ───────────────────────────────┴──► replies and notifications
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from pipeline.coordination.groups.events import Entered, Event, Final, Form, Left, Ready, Tick
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.coordination.rpc.codec import Malformed, Message
 from pipeline.coordination.rpc.messages import (
+    HANG_CHECKS,
+    PROBE,
     REQUESTS,
     AwaitClock,
     BeginSegment,
     ClockTime,
+    CutSegment,
     Gathered,
     GatherValue,
     GroupFormed,
@@ -41,6 +44,7 @@ from pipeline.coordination.rpc.messages import (
 )
 from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Payload, Serializer
 from pipeline.coordination.state.gather import FirstValues, GatherResult, Gathers
+from pipeline.coordination.state.hangs import PATIENCE, Wait, hung_workers
 from pipeline.coordination.state.membership import FailureDomain, Member, Membership, Requester, WaitingRequest, listed
 from pipeline.coordination.state.reply_cache import NEVER, ReplyCache
 from pipeline.coordination.state.wave_clock import WaveClock
@@ -50,6 +54,7 @@ OVER = "the job is over: the other pipelines finished it while this one was away
 REPLACED = "another incarnation of this process has taken its place, or it never said hello"
 LEFT_OUT = "; its share of the data is left out until it returns"
 LAST_REPLICA_TIMEOUTS = 10  # heartbeat timeouts for which an indispensable pipeline may be silent
+MAX_RECOVERIES, RECOVERY_BATCHES = 3, 1000  # a pipeline may diverge this often within so many of its batches
 
 
 class JobState:
@@ -79,6 +84,8 @@ class JobState:
         self._synced_step = 0  # the last such step of this segment at which a group was formed, at any stage
         self._wake_at = NEVER  # the scheduler's next deadline
         self._check_heartbeats_at = NEVER  # no heartbeat can expire before this time
+        self._check_hangs_at = 0.0
+        self._beyond_recovery = False  # pipelines that diverge are no longer taken out
 
     # --- in
 
@@ -98,6 +105,8 @@ class JobState:
         if refusal is not None:
             self.reply(requester, refusal)
             return None
+        if REQUESTS[header.name].request is not CutSegment:  # a timer sends these, also while training hangs
+            pipeline.active_at = now
         if header.done is not None and pipeline.phase == "live":
             self.work_queue.done(pipeline.index, header.done, now)
         return requester
@@ -133,6 +142,9 @@ class JobState:
             self.replies.push(pipeline.fence(), [member])
         if ping.anew:
             self.replies.push(self.membership.present(member.stage), [member])
+        member.partners, member.round_began = ping.partners, now - ping.waited_s
+        if member.partners or member.waiting:
+            self._check_hangs(member, now)
 
     def _seen(self, member_id: bytes, now: float) -> Member | None:
         member = self.membership.members.get(member_id)
@@ -149,10 +161,19 @@ class JobState:
         if now >= self._check_heartbeats_at:
             self._check_heartbeats(now)
         if now >= self.replies.expire_at:
-            for requester, ask in self.replies.expired(self.membership.asking(), now):
-                missing = self.missing(requester.member, ask)
-                text = f"waited {requester.member.timeout_s:g} s ({name_of(ask.request)}) for {missing}"
-                self.reply(requester, Refusal("timeout", text))
+            self._expire(now)
+
+    def _expire(self, now: float) -> None:
+        """Fail overdue requests. At the start, the pipelines that they awaited are lost, or would remain alone."""
+        late: dict[int, str] = {}
+        for requester, ask in self.replies.expired(self.membership.asking(), now):
+            member = requester.member
+            text = f"waited {member.timeout_s:g} s ({name_of(ask.request)}) for {self.missing(member, ask)}"
+            if ask.request is GatherValue and self.segment.segment < 0:
+                late |= {index: f"pipeline {member.pipeline} {text}" for _, index in self._awaited(member, ask)}
+            self.reply(requester, Refusal("timeout", text))
+        for index, why in late.items():
+            self.lose(self.membership.pipelines[index], why, now)
 
     def missing(self, member: Member, ask: WaitingRequest) -> str:
         """Name the workers that a deferred request waits for."""
@@ -161,10 +182,10 @@ class JobState:
         if ask.request is StateCopied:
             return self.membership.missing_of(self.membership.pipeline_of(member))
         if ask.request is AwaitClock:
-            return f"{listed(self.clock.behind(ask.awaited))} to push wave {ask.awaited}"
+            return f"{listed(self._awaited(member, ask))} to push wave {ask.awaited}"
         if ask.request is GatherValue:
-            return f"{self.membership.named(self.gathers.missing(ask.awaited))} to give {ask.awaited.key!r}"
-        return self._missing_in_round(member.stage)
+            return f"{listed(self._awaited(member, ask))} to give {ask.awaited.key!r}"
+        return listed(self._awaited(member, ask))
 
     def lost(self, index: int, reason: str, now: float, incarnation: int | None) -> None:
         """Handle the launcher's notice that a pipeline's process has exited."""
@@ -289,19 +310,87 @@ class JobState:
         next_heartbeat_check = self.membership.next_heartbeat_check
         self._check_heartbeats_at = max(next_heartbeat_check, now + timeout_s / 4) if spared else next_heartbeat_check
 
+    def _check_hangs(self, member: Member, now: float) -> None:
+        """If this worker's wait is about to time out, declare the pipelines lost that cause it, unless indispensable.
+
+        Waits before the first segment are left to their deadlines, since a job cannot lose a pipeline everywhere there.
+        """
+        began = min((began for began, *_ in self._waits(member)), default=None)
+        if began is None or member.segment < 0 or not self.is_live(member):
+            return
+        member.waited_at = now
+        if now - began < PATIENCE * member.timeout_s or now < self._check_hangs_at or self.stopped is not None:
+            return
+        self._check_hangs_at = now + member.timeout_s / HANG_CHECKS
+        workers = {(each.stage, each.pipeline): each for each in self.membership.live_members()}
+        waits = [
+            Wait(each, since, [workers[place] for place in places if place in workers], drained)
+            for each in workers.values()
+            for since, places, drained in self._waits(each)
+        ]
+        for hung in hung_workers(waits, self.membership, now):
+            pipeline = self.membership.pipeline_of(hung)
+            if pipeline.phase == "live" and not self.membership.indispensable(pipeline):
+                why = f"stage {hung.stage} hangs: it has kept the others waiting for {now - began:.3g} s"
+                self.lose(pipeline, f"{why}, and --timeout is {member.timeout_s:g}", now)
+
+    def _waits(self, member: Member) -> Iterator[tuple[float, Iterable[tuple[int, int]], bool]]:
+        """Yield a worker's waits as in `Wait`: the start, (stage, pipeline) of those awaited, and `drained`."""
+        if member.partners:
+            yield member.round_began, ((member.stage, index) for index in member.partners), False
+        for ask in member.waiting.values():
+            is_probe = ask.request is GatherValue and ask.awaited.key.startswith(PROBE)
+            if ask.request in (JoinGroup, JoinFinal, AwaitClock, GatherValue) and not is_probe:
+                yield ask.deadline - member.timeout_s, self._awaited(member, ask), ask.request is JoinFinal
+
+    def _awaited(self, member: Member, ask: WaitingRequest) -> Iterator[tuple[int, int]]:
+        """Yield (stage, pipeline) of the workers that a request for a group, a gather or the wave clock waits for."""
+        if ask.request is AwaitClock:
+            yield from self.clock.behind(ask.awaited)
+        elif ask.request is GatherValue:
+            stages = self.rules.stages
+            yield from ((rank % stages, rank // stages) for rank in self.gathers.missing(ask.awaited))
+        else:
+            places = ((member.stage, index) for index in self.membership.live)
+            yield from (place for place in places if place not in self._rounds)
+
     def _on_heard_again(self, member: Member, now: float) -> None:
         member.silent = False
         self._check_heartbeats_at = min(self._check_heartbeats_at, now + self.rules.heartbeat_timeout_s)
         self.admit(now)
 
-    def lose(self, pipeline: FailureDomain, why: str, now: float) -> None:
-        """Declare a pipeline and its team lost: fence them, and let the others continue."""
+    def diverged(self, member: Member, now: float) -> None:
+        """Declare a live pipeline lost so that it copies a healthy one, unless none is left or that does not help."""
+        pipeline = self.membership.pipeline_of(member)
+        team, k = self.membership.team_of(pipeline), self.work_queue.next_k(pipeline.index)
+        if self._beyond_recovery:
+            return
+        pipeline.diverged_at = [*(at for at in pipeline.diverged_at if k - at < RECOVERY_BATCHES), k]
+        if len(pipeline.diverged_at) > MAX_RECOVERIES:
+            self._beyond_recovery = True
+            self.notes.append(f"pipeline {pipeline.index} has diverged again after {MAX_RECOVERIES} recoveries")
+        elif all(other in team for other in self.membership.of("live")):
+            self._beyond_recovery = True
+            if len(team) < self.rules.pipelines:
+                self.notes.append(f"pipeline {pipeline.index} has diverged, and no healthy replica is left")
+        else:
+            self.work_queue.done(pipeline.index, k, now)  # one of its batches may be the cause, so nobody gets them
+            why = f"stage {member.stage} has values that are not finite, so it copies a healthy replica"
+            self.lose(pipeline, why, now, recovers=True)
+
+    def lose(self, pipeline: FailureDomain, why: str, now: float, *, recovers: bool = False) -> None:
+        """Declare a pipeline and its team lost: fence them, and let the others continue.
+
+        Args:
+            recovers: they are about to rejoin, and still count for `min_replicas`.
+        """
         before = pipeline.phase
         if before == "finished":
             return
         lost = [each for each in self.membership.team_of(pipeline) if each.phase != "finished"]
         for each in lost:
             self._fence(each, why if each is pipeline else f"pipeline {pipeline.index} of its team was")
+            each.recovers = recovers
         if before == "away":  # they were rejoining, and start that again
             return
         self.notes += [each.why + (LEFT_OUT if self.rules.fixed else "") for each in lost]
@@ -482,9 +571,6 @@ class JobState:
             del self._rounds[place]
             return Refusal("refused", str(error))
         return None
-
-    def _missing_in_round(self, stage: int) -> str:
-        return listed((stage, index) for index in self.membership.live if (stage, index) not in self._rounds)
 
     def schedule(self, event: Event, now: float) -> None:
         """Pass an event to the group scheduler and execute its commands."""

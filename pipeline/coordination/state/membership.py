@@ -83,6 +83,9 @@ class Member:
     gone: bool = False  # it has left the job
     refreshed: bool = False
     behind: bool = False  # readmitted, but has begun no segment since, so it may still be copying state
+    waited_at: float = 0.0  # when it was last seen waiting for other workers
+    partners: tuple[int, ...] = ()  # the members of its peer-to-peer round at its last heartbeat
+    round_began: float = 0.0
     acked: int = 0  # it has the replies to all requests with smaller numbers
     waiting: dict[int, WaitingRequest] = field(default_factory=dict)
     sent_replies: dict[int, Payload] = field(default_factory=dict)  # unacknowledged, by request number
@@ -104,6 +107,9 @@ class FailureDomain:
     generation: int = 0
     incarnation: int = 0
     why: str = ""  # why it was declared lost
+    recovers: bool = False  # it was last lost only because it diverged
+    diverged_at: list[int] = field(default_factory=list)  # its k at recent divergences
+    active_at: float = 0.0  # the time of its last request
     members: dict[int, Member] = field(default_factory=dict)  # by stage
     # k -> global batch index, in its current or last segment
     batch_indices: dict[int, int] = field(default_factory=dict)
@@ -303,7 +309,7 @@ class Membership:
     def too_few(self) -> str | None:
         """Return the error text if fewer than `min_replicas` pipelines are left."""
         left, lost = self.of("coming", "live", "finished"), self.of("away")
-        if len(left) >= self.rules.min_replicas:
+        if left and len(left) + sum(pipeline.recovers for pipeline in lost) >= self.rules.min_replicas:
             return None
         count = f"{len(left)} of {self.rules.pipelines} pipelines {'is' if len(left) == 1 else 'are'} left"
         reasons = "; ".join(pipeline.why for pipeline in lost)
@@ -351,10 +357,6 @@ class Membership:
         ready = {(stage, each.index) for each in team for stage, one in each.members.items() if self._fresh(one)}
         missing = [(stage, each.index) for each in team for stage in stages if (stage, each.index) not in ready]
         return listed(missing) if missing else "the others to begin the next segment"
-
-    def named(self, ranks: Iterable[int]) -> str:
-        places = [divmod(rank, self.rules.stages) for rank in ranks]
-        return listed((stage, pipeline) for pipeline, stage in places)
 
 
 def listed(places: Iterable[tuple[int, int]]) -> str:

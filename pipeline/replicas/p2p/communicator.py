@@ -82,6 +82,7 @@ class Communicator(ABC):
         self._handlers: dict[int, Handler] = {}  # by stream
         self._provide: StateProvider | None = None
         self.sent = SentBytes()
+        self._open_rounds: dict[Round, tuple[Sequence[int], float]] = {}  # their members and start, oldest first
         self.waiter, self._copier = waiter, HostCopier(waiter)
 
     # implemented by the network layer
@@ -202,11 +203,20 @@ class Communicator(ABC):
         expected = {member: (generations or known).get(member, known[member]) for member in members}
         active = Round(self, self._mailbox, number, expected, self.now() + self.timeout_s, stream=stream)
         with self._mailbox.round(number, stream):
+            self._open_rounds[active] = members, self.now()
             try:
                 yield active
             except GroupBroken as broken:
                 active.abort_round(broken.pipeline)
                 raise
+            finally:
+                del self._open_rounds[active]
+
+    def current_round(self) -> tuple[tuple[int, ...], float]:
+        """Return the members of the oldest open round, if any, and its age in seconds; safe to call from any thread."""
+        for members, began in self._open_rounds.copy().values():
+            return tuple(members), self.now() - began
+        return (), 0.0
 
     # exchanges and requests
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import Any
 
 from torch import Tensor
@@ -24,6 +25,7 @@ from pipeline.core.peers import SERVERS, is_server
 from pipeline.core.stateless_rng import draw
 from pipeline.data.epochs import Segments, StepSchedule
 from pipeline.data.sampler import TrainSampler
+from pipeline.errors import PeerOverdue
 from pipeline.placement import Place
 from pipeline.simulation.events.checked_scheduler import CheckedScheduler
 from pipeline.simulation.events.coordinator import ReplaceableCoordinator, VirtualClient, VirtualCoordinator
@@ -42,6 +44,7 @@ class JobRun:
     Attributes:
         done: how often each global batch was trained.
         means: (segment, stage) -> each replica's weights after the final average.
+        timeouts: the workers that have failed after a timeout, with the pipelines that were live then.
         scheduler: the group scheduler, made by `schedulers` when the job starts.
         watched: wraps a worker's action handlers, for tracing.
     """
@@ -97,6 +100,7 @@ class JobRun:
         self.servers = VirtualServers(self.links, servers, timeout_s=job.timeout_s)
         self.workers: dict[tuple[int, int], VirtualWorker] = {}
         self._restarting = 0  # pipelines that will restart
+        self.timeouts: list[tuple[VirtualWorker, tuple[int, ...]]] = []
         self.done: Counter[int] = Counter()
         self.means: defaultdict[tuple[int, int], list[Tensor]] = defaultdict(list)
         for pipeline in range(job.pipelines):
@@ -139,6 +143,13 @@ class JobRun:
         if not self.unfinished() and not self._restarting:
             self.engine.stop()
 
+    def timed_out(self, worker: VirtualWorker, error: PeerOverdue) -> None:
+        """End the pipeline of a worker that has waited or hung for too long; without a stuck one, that is an error."""
+        if not self.job.has_fault("stuck"):
+            raise error
+        self.timeouts.append((worker, self.coordinator.state_machine.live))
+        self.engine.at(self.engine.now, partial(self._kill, worker.place.pipeline, inf), worker.machine)
+
     # --- faults
 
     def _start(self, pipeline: int, incarnation: int) -> None:
@@ -155,7 +166,7 @@ class JobRun:
             self.coordinator.inject(fault.kind, fault.seconds)
             return
         if is_server(fault.pipeline):
-            if self._all_copies_count():
+            if fault.kind != "stuck" and fault.kind != "diverged" and self._all_copies_count():
                 self.servers.inject(fault.pipeline - SERVERS, fault.kind, fault.seconds)
             return
         workers = self._of(fault.pipeline)
@@ -163,6 +174,8 @@ class JobRun:
             return
         if fault.kind == "cut":
             workers[fault.stage].client.line.cut(fault.seconds)
+        elif fault.kind in ("stuck", "diverged"):
+            workers[fault.stage].faults.append(fault)
         elif fault.kind == "frozen":
             for worker in workers:
                 self.engine.freeze(worker.machine)
@@ -208,7 +221,7 @@ class JobRun:
 
     def footprint(self) -> object:
         """Return a value that must be equal in every run of this job: event count, end time, weights and batches."""
-        weights = [worker.numbers.x.tolist() for worker in self.workers.values()]
+        weights = [str(worker.numbers.x.tolist()) for worker in self.workers.values()]  # as text, since NaN != NaN
         return self.engine.count, self.engine.now, weights, sorted(self.done.items())
 
     def unfinished(self) -> list[str]:

@@ -18,13 +18,14 @@ class Fault(NamedTuple):
     """A fault of a pipeline that begins at time `at` and lasts `seconds`.
 
     "killed": its processes exit, and restart after `seconds` if that is finite. "frozen": they are suspended. "cut":
-    one stage's connection to the coordinator breaks, losing everything in flight. `pipeline` may also be a parameter
-    server (`pipeline.core.peers`), which is spared while it holds the only copy of a shard, or `COORDINATOR`,
+    one stage's connection to the coordinator breaks, losing everything in flight. "stuck": one stage's next update
+    blocks, while its heartbeats go on. "diverged": that update makes its weights NaN. `pipeline` may also be a
+    parameter server (`pipeline.core.peers`), which is spared while it holds the only copy of a shard, or `COORDINATOR`,
     which is replaced `seconds` after it was killed, or once it has been frozen for too long.
     """
 
     at: float
-    kind: Literal["killed", "frozen", "cut"]
+    kind: Literal["killed", "frozen", "cut", "stuck", "diverged"]
     pipeline: int
     stage: int
     seconds: float
@@ -68,6 +69,9 @@ class VirtualJob:
     replica_transport: str = "tcp"
     seed: int = 0
     timeout_s: float = 60.0
+
+    def has_fault(self, kind: str) -> bool:
+        return any(fault.kind == kind for fault in self.faults)
 
     def shape(self, **more: Any) -> PipelineSpec:
         """Return the pipeline spec; `more` adds the fields that depend on the synchroniser."""

@@ -7,19 +7,20 @@ from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
+from math import nan
 from typing import Any, Protocol
 
 from torch import Tensor
 
 from pipeline.coordination.rpc.errors import JobOver
 from pipeline.coordination.rpc.messages import Hello, JobRules
-from pipeline.core.actions import Handlers, Op
+from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.peers import server
 from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.data.batch_dispatch import BatchDispatcher
 from pipeline.data.epochs import Segments
 from pipeline.data.sampler import TrainSampler
-from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas
+from pipeline.errors import CoordinatorLost, Fenced, PeerOverdue, TooFewReplicas
 from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.straggler import Straggler, slowed
 from pipeline.placement import Place
@@ -28,6 +29,7 @@ from pipeline.replicas.carrier import mixes_on_device
 from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_group import ElasticGroup
+from pipeline.replicas.health import NO_CHECKS, ReplicaHealth
 from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.nccl.carrier import NcclCarrier
 from pipeline.replicas.parameter_server import sharding
@@ -46,10 +48,12 @@ from pipeline.simulation.events.nccl import VirtualNccl, VirtualPair
 from pipeline.simulation.events.ordered_transport import CheckedMixer, OrderedPipeEnd
 from pipeline.simulation.events.p2p import VirtualCommunicator
 from pipeline.simulation.events.parameter_server import VirtualServers
-from pipeline.simulation.events.spec import VirtualJob
+from pipeline.simulation.events.spec import Fault, VirtualJob
 from pipeline.simulation.events.transport import Pipe, PipeEnd
 from pipeline.stage.executor import Executor, Hooks, NoReducer, look_ahead_for
 from pipeline.sync.protocol import FullSynchroniser, begin_anew, pushes_early
+
+WATCHDOG_TIMEOUTS = 2  # as in `pipeline.train.watchdog`
 
 Watched = Callable[[Place, Handlers], Handlers]
 
@@ -73,6 +77,7 @@ class Simulation(Protocol):
     def make_communicator(self, machine: Machine, place: Place) -> VirtualCommunicator: ...
     def stopped(self, worker: VirtualWorker, segment: int) -> None: ...
     def ended(self) -> None: ...
+    def timed_out(self, worker: VirtualWorker, error: PeerOverdue) -> None: ...
 
 
 class VirtualClock:
@@ -150,6 +155,8 @@ class VirtualWorker:
         self.pipe, self.transport = pipe, (OrderedPipeEnd if run.job.ordered else PipeEnd)(pipe, place.stage)
         self.ended = ""  # how it ended; empty while it runs
         self.position = "saying hello"
+        self.faults: list[Fault] = []  # that strike at its next update
+        self.health = NO_CHECKS
         self.ends: dict[int, int | None] = {}  # segment -> the first batch after it
         self._connect()
         run.engine.spawn(self.machine, self.live)
@@ -181,6 +188,8 @@ class VirtualWorker:
         self.elastic_group.servers, self.elastic_group.copies = dict(run.servers.addresses), job.server_replicas
         self.elastic_group.shares = sharding.even(len(run.servers.stores) or 1)
         p2p.on_broken = self.client.suspect
+        if job.has_fault("stuck"):
+            self.client.report_rounds(p2p.current_round)
 
     # --- set-up and main task
 
@@ -197,6 +206,9 @@ class VirtualWorker:
             self.ended = "the job was over"
         except (CoordinatorLost, TooFewReplicas) as error:
             self.ended = f"{type(error).__name__}: {error}"
+        except PeerOverdue as error:
+            self.run.timed_out(self, error)
+            return
         self.position = self.ended
         self.client.bye()
         self.run.ended()
@@ -218,6 +230,8 @@ class VirtualWorker:
         job, run, engine = self.job, self.run, self.run.engine
         self.sync = sync = self._make_sync()
         comm_context = self.elastic_group.comm_context
+        if job.has_fault("diverged"):
+            self.health = ReplicaHealth(self.client, weights=self.numbers.count, name=self.machine.name)
         self.mixer = self._make_mixer() if "parameters" in sync.acts_on else NullMixer()
         self.dispatcher = BatchDispatcher(
             self.client,
@@ -244,6 +258,7 @@ class VirtualWorker:
             on_rejoin=lambda: None,
             timeout_s=job.timeout_s,
             follows_team_leader=self.place.pipeline % job.team > 0,
+            health=self.health,
             now=engine.time,
             pause=engine.sleep,
         )
@@ -270,6 +285,7 @@ class VirtualWorker:
             background=InlineRunner() if blocking else VirtualBackgroundRunner(engine, self.machine),
             early=self._make_early() if pushes_early(self.sync, norm=self.job.norm) else None,
             now=engine.time,
+            health=self.health,
         )
 
     def _make_nccl_mixer(self) -> Mixer:
@@ -291,6 +307,7 @@ class VirtualWorker:
             background=InlineRunner(),
             now=self.run.engine.time,
             settle=self.transport.settle,
+            health=self.health,
         )
 
     def _make_early(self) -> Any:
@@ -329,7 +346,20 @@ class VirtualWorker:
         pace = {Op.FORWARD: self.job.forward_s, Op.BACKWARD: self.job.backward_s}
         device = EmulatedDevice(pace, clock)
         straggler = Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=device)
+        handlers = {**handlers, Op.UPDATE: partial(self._update_with_faults, handlers[Op.UPDATE])}
         return self.run.watched(self.place, slowed(device.wrap(handlers), straggler))
+
+    def _update_with_faults(self, update: Callable[[Action], object], action: Action) -> None:
+        update(action)
+        while self.faults:
+            fault = self.faults.pop()
+            if fault.kind == "diverged":
+                self.numbers.x = self.numbers.x * nan
+                continue
+            limit_s = WATCHDOG_TIMEOUTS * self.job.timeout_s
+            self.run.engine.sleep(min(fault.seconds, limit_s))
+            if fault.seconds > limit_s:
+                raise PeerOverdue("its watchdog has ended it")
 
     # --- training
 

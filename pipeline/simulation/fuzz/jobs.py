@@ -11,6 +11,7 @@ The invariants:
 - Replicas that share gradients do not drift apart.
 - Every parameter server has applied each acknowledged change exactly once, also after a loss and return.
 - Killing or freezing the coordinator costs no pipeline and no batch, and round numbers never repeat.
+- A pipeline that hangs is dropped before any other times out, and one that diverges spoils no other.
 - A job is deterministic.
 
 A third of the jobs have blocking sends, and most of those mix over NCCL, whose rules are checked too
@@ -65,6 +66,7 @@ from pipeline.sync.parameter_server.hetpipe import HetPipe
 from pipeline.sync.protocol import FullSynchroniser
 
 RERUN_EVERY = 10  # every tenth job is run a second time
+STUCK_TIMEOUT_S = 6.0  # --timeout of jobs with stuck pipelines
 SERVERS = 3  # in jobs with replicated shards
 LONGEST_S = 300.0  # virtual seconds; far more than any of these jobs needs
 SYNCS: Mapping[str, Callable[[], FullSynchroniser]] = {
@@ -159,7 +161,19 @@ def random_case(seed: int) -> Case:
     """Return the random job of this seed, with far more faults than a real job meets."""
     case = _random_job(seed)
     count = (0, 0, 1, 1, 2, 4)[draw(seed, 7) % 6]
-    return case.but(faults=(*case.job.faults, *(_coordinator_fault(case.job, number) for number in range(count))))
+    faults = (*case.job.faults, *(_coordinator_fault(case.job, number) for number in range(count)))
+    if draw(seed, 9) % 6 == 0:
+        stuck = (_worker_fault(case.job, "stuck", number) for number in range(1 + draw(seed, 10) % 2))
+        return case.but(faults=(*faults, *stuck), timeout_s=STUCK_TIMEOUT_S)
+    if draw(seed, 9) % 6 == 1 and case.job.pipelines > case.job.team and case.sync != "dist-sync":
+        return case.but(faults=(*faults, _worker_fault(case.job, "diverged", 0)))
+    return case.but(faults=faults)
+
+
+def _worker_fault(job: VirtualJob, kind: Literal["stuck", "diverged"], number: int) -> Fault:
+    at, pipeline, stage, lasts = (draw(job.seed, 11, number, what) for what in range(4))
+    seconds = (0.5, 1.5 * STUCK_TIMEOUT_S, inf, inf)[lasts % 4]
+    return Fault(at % 100 / 2000, kind, pipeline % job.pipelines, stage % job.stages, seconds)
 
 
 def _coordinator_fault(job: VirtualJob, number: int) -> Fault:
@@ -259,6 +273,7 @@ def _violations(case: Case, run: JobRun) -> Iterator[str]:
     losses = lost or any(fault.kind != "cut" for fault in faults)
     if lost and not faults:
         yield "a pipeline was declared lost, although none had a fault"
+    yield from _hang_violations(case.job, run)
     if run.coordinator.state_machine.stopped:
         return  # all pipelines were lost at once, so there is no state to copy
     for worker in workers:
@@ -277,9 +292,26 @@ def _violations(case: Case, run: JobRun) -> Iterator[str]:
             yield from _server_violations(run, worker)
 
 
+def _hang_violations(job: VirtualJob, run: JobRun) -> Iterator[str]:
+    """Report healthy teams that timed out, or that were lost although the only faults were hangs and divergence."""
+    at_fault = {fault.pipeline // job.team for fault in job.faults if fault.kind in ("stuck", "diverged")}
+    for worker, live in run.timeouts:
+        if worker.place.pipeline in live and worker.place.pipeline // job.team not in at_fault:
+            yield f"{worker.machine.name} timed out, although it was healthy"
+    if all(fault.kind in ("stuck", "diverged") or fault.pipeline == COORDINATOR for fault in job.faults):
+        for worker in run.workers.values():
+            if worker.place.pipeline // job.team not in at_fault and worker.client.generation:
+                yield f"{worker.machine.name} was declared lost, although it was healthy"
+
+
 def _replica_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[str]:
+    # Other faults may leave a pipeline that has diverged without a healthy one to copy.
+    spared = sum(fault.pipeline != COORDINATOR for fault in case.job.faults) == 1
     for (segment, stage), found in run.means.items():
-        if any(not torch.equal(x, found[0]) for x in found):
+        if any(x.isnan().any() for x in found):
+            if spared or not case.job.has_fault("diverged"):
+                yield f"the average of stage {stage} in segment {segment} is NaN"
+        elif any(not torch.equal(x, found[0]) for x in found):
             yield f"replicas of stage {stage} differ after the average of segment {segment}"
     for pipeline in range(case.job.pipelines):
         of_stages = [run.workers[pipeline, stage].ends for stage in range(case.job.stages)]

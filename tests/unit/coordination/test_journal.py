@@ -80,6 +80,7 @@ def test_snapshots_keep_the_journal_short() -> None:
     for step in range(1, 1000):
         job.ask(JoinGroup(step, ""))
     assert len(list(read_records(job.storage.read()))) < 200
+    assert len(next(read_records(job.storage.read())).body) < 5000  # the state does not grow with the rounds
 
 
 def test_snapshot_unpickles_only_state_classes() -> None:

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from pipeline.data.loader import Key, MicrobatchFeed, can_use_shared_memory
 from pipeline.data.sampler import TrainSampler, ValidationSampler, epoch_order, shard
-from pipeline.errors import UserError
+from pipeline.errors import SampleReadError, UserError
 from tests.conftest import ROOT
 
 
@@ -301,7 +301,7 @@ class Stuck(Numbers):
 @pytest.mark.integration
 def test_hung_worker_times_out_and_the_error_names_the_file() -> None:
     feed = MicrobatchFeed(Stuck(12), ValidationSampler(size=12, batch_size=2), workers=1, timeout_s=2.0)
-    with pytest.raises(UserError, match=r"sent nothing for 2 s; process 0 was reading /data/3\.jpg; .*--timeout"):
+    with pytest.raises(SampleReadError, match=r"sent nothing for 2 s; process 0 was reading /data/3\.jpg; .*--timeout"):
         list(feed)
     assert not multiprocessing.active_children()
 

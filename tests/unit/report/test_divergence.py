@@ -56,3 +56,10 @@ def test_run_continues_under_warn_and_its_summary_is_valid_json(
         raise AssertionError(f"{word} is no JSON")
 
     json.loads((tmp_path / "out" / "summary.json").read_text(), parse_constant=refuse)
+
+
+def test_run_does_not_stop_while_its_pipeline_can_copy_a_healthy_one() -> None:
+    check = DivergenceCheck("stop", iter([True, False]).__next__)
+    assert [check.see(update, float("nan")) for update in range(5)] == [None] * 5
+    with pytest.raises(UserError, match="since update 3"):
+        check.see(5, float("nan"))

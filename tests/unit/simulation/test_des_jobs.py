@@ -280,3 +280,13 @@ def test_nobody_waits_for_replicas_that_pause_at_random() -> None:
     """Uses SDPipe's --hetero. The typical step time is a median, which a rare long pause does not move."""
     run = uneven("random:probability=0.1,seconds=0.1", "blocking", connect_within=1000)
     assert max(worker.client.waited[JoinGroup] for worker in run.workers.values()) < 1.2 * BURST * STEP_S
+
+
+@pytest.mark.parametrize("sync", ["preduce", "adpsgd", "diloco", "hetpipe, D = 0", "choco", "sgp"])
+@pytest.mark.parametrize("kind", ["stuck", "diverged"])
+def test_only_the_pipeline_that_hangs_or_diverges_is_lost(sync: str, kind: Any) -> None:
+    fault = Fault(0.01, kind, 1, 1, float("inf"))
+    run = JobRun(Case.of(sync=sync, stages=2, pipelines=3, samples=200, timeout_s=6.0, faults=(fault,)).job).run()
+    finished = [worker for worker in run.workers.values() if worker.ended == "finished"]
+    assert {worker.place.pipeline for worker in finished} == ({0, 2} if kind == "stuck" else {0, 1, 2})
+    assert run.workers[0, 0].elastic_group.lost == [1] and all(each.numbers.x.isfinite().all() for each in finished)

@@ -1,0 +1,53 @@
+"""Find the workers that hang while their heartbeats go on, from who waits for whom.
+
+    pipeline 0 ── waits for the final average ──► pipeline 1 ── waits in a round of gossip ──► pipeline 2: it hangs
+
+They must be found before the waits time out, or the healthy pipelines would fail and leave the job to the hung ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from pipeline.coordination.state.membership import Member, Membership
+
+PATIENCE = 0.8  # of the timeout; the rest is for the waiting workers, and the stages that wait for them, to continue
+IDLE = 0.1  # of the timeout; a worker that has just been released from a wait gets this long
+
+
+class Wait(NamedTuple):
+    """A worker has been waiting for some of `awaited` since the time `began`.
+
+    `drained`: it waits for the final average, so it has sent its own stages all that they need.
+    """
+
+    worker: Member
+    began: float
+    awaited: Sequence[Member]
+    drained: bool
+
+
+def hung_workers(waits: Sequence[Wait], membership: Membership, now: float) -> list[Member]:
+    """Return the workers that are waited for, wait for nobody themselves, and whose pipelines make no requests.
+
+    Waits between the stages of a pipeline are not known here. So an idle worker is excused if another stage of its
+    pipeline waits too, before draining, and not for an idle stage of its own. If that excuses all, the oldest wait
+    decides.
+    """
+    waiting = {wait.worker for wait in waits}
+
+    def is_idle(worker: Member) -> bool:
+        active_at = max(worker.waited_at, membership.pipeline_of(worker).active_at)
+        return worker not in waiting and now - active_at >= IDLE * worker.timeout_s
+
+    idle = dict.fromkeys(each for wait in waits for each in wait.awaited if is_idle(each))
+    excused = {
+        worker.pipeline
+        for worker, _, awaited, drained in waits
+        if not drained and not any(each in idle and each.pipeline == worker.pipeline for each in awaited)
+    }
+    if hung := [worker for worker in idle if worker.pipeline not in excused]:
+        return hung
+    oldest_first = sorted(waits, key=lambda wait: wait.began)
+    return [each for wait in oldest_first for each in wait.awaited if each in idle][:1]

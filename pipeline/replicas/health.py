@@ -1,0 +1,113 @@
+"""Keep a replica that has diverged from spoiling the others.
+
+    before a round   all finite? ── no ──► the coordinator declares the pipeline lost ──► it rejoins as a healthy copy
+                         └── yes: warn if the weights have jumped away from the result of the last round
+
+The other members of the round see a lost pipeline, and keep their own weights.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from math import isfinite
+
+import torch
+from torch import Tensor
+
+from pipeline.coordination.rpc.client_api import ClientApi
+from pipeline.core.log import get_logger
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS
+
+logger = get_logger(__name__)
+
+COORDINATES = 1024  # about as many weights are sampled for distances
+HISTORY_SIZE, MIN_HISTORY = 32, 2  # rounds that a distance is compared with
+JUMP = 100.0  # times the largest of their distances
+NEGLIGIBLE = 0.1  # of the norm of the weights
+
+
+def all_finite(x: Tensor) -> bool:
+    """Return whether `x` has no NaN or infinity. The sum is the cheaper test, but it may overflow."""
+    return isfinite(x.sum()) or bool(x.isfinite().all())
+
+
+class ReplicaHealth:
+    """Checks what one stage of a replica contributes to rounds.
+
+    Args:
+        client: None turns all checks off.
+        weights: the number of leading elements of a vector that are weights; buffers may be infinite by design.
+        name: names the stage in warnings.
+    """
+
+    def __init__(self, client: ClientApi | None = None, *, weights: int = 0, name: str = "") -> None:
+        self._client, self._weights, self._name = client, weights, name
+        self._stride = max(1, weights // COORDINATES) | 1  # odd, so that it does not stay in one column of a matrix
+        self._last: Tensor | None = None  # sampled weights after the last round
+        self._step = 0  # of that round
+        self._speeds: deque[float] = deque(maxlen=HISTORY_SIZE)  # distance per update
+
+    def begin(self, x: Tensor) -> None:
+        """Turn the checks off if the initial weights are not finite, as those of a learnt mask may be."""
+        if not self.may_share(x):
+            self._client = None
+
+    def may_share(self, x: Tensor) -> bool:
+        """Return whether the weights in `x` are fit for other replicas; safe to call from any thread."""
+        return self._client is None or all_finite(x[: self._weights])
+
+    def stay_out(self) -> bool:
+        """Report that this replica has diverged; return whether its pipeline is now fenced, and so will rejoin."""
+        client = self._client
+        if client is None:
+            return False
+        if not client.fenced:
+            with suppress(*DEFERRED_ERRORS):
+                client.diverged().result()
+                self._client = None  # the coordinator sees no remedy
+        return client.fenced
+
+    def screen(self, x: Tensor) -> Tensor:
+        """Return the weights or gradient `x`; if they are not finite, fence the pipeline and return a finite stand-in.
+
+        A fenced pipeline sends nothing. The stand-in keeps NaN out of compressors and the synchroniser's own state.
+        """
+        return x if self.may_share(x) or not self.stay_out() else torch.zeros_like(x)
+
+    def before_round(self, x: Tensor, step: int) -> Tensor:
+        """Return `screen(x)` for the weights after update `step`, and warn if they have jumped."""
+        if self._client is None:
+            return x
+        sample, updates = self._sample(x), max(1, step - self._step)
+        last = sample if self._last is None else self._last
+        measures = x[: self._weights].sum().float(), torch.dist(sample, last), torch.linalg.vector_norm(last)
+        total, distance, norm = torch.stack(measures).tolist()  # one wait for a GPU
+        if not isfinite(total) and not self.may_share(x):
+            return self.screen(x)
+        self._last, self._step = sample, step
+        if last is not sample and not self._client.fenced:
+            usual = max(self._speeds) * updates if len(self._speeds) >= MIN_HISTORY else 0.0
+            if 0 < JUMP * usual < distance and distance > NEGLIGIBLE * norm:
+                logger.warning(
+                    f"warning: after update {step}, {self._name} is {distance / usual:.3g} times as far from the other "
+                    "replicas as usual, and they average with it; if the loss has jumped too, check its device and "
+                    "its data, and resume from an earlier checkpoint"
+                )
+            self._speeds.append(distance / updates)
+        return x
+
+    def after_round(self, x: Tensor) -> None:
+        """Note the weights that a round has agreed on."""
+        if self._client is not None:
+            self._last = self._sample(x)
+
+    def rejoined(self) -> None:
+        """Forget the weights from before the copy."""
+        self._last = None
+
+    def _sample(self, x: Tensor) -> Tensor:
+        return x[: self._weights : self._stride].to(torch.float32, copy=True)
+
+
+NO_CHECKS = ReplicaHealth()
