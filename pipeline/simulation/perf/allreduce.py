@@ -106,11 +106,14 @@ class AllReduceReplicas(StaticReplicas):
     def __init__(self, reducer: Reducer, plan: TrainSampler, segments: Segments) -> None:
         self._given = reducer
         collectives: Any = SimpleNamespace(world=SimpleNamespace(num_pipelines=plan.pipelines, pipeline=plan.pipeline))
-        stage: Any = None  # only used for BatchNorm statistics
+        stage: Any = SimpleNamespace(chunks=(), homes=dict)  # it has no buffers
         super().__init__(collectives, stage, plan, segments, late=frozenset())
 
     def _make_reducer(self, late: frozenset[str]) -> Reducer:
         return self._given
+
+    def share_buffers(self) -> None:
+        return None
 
     def final_sync(self) -> None:
         return None
