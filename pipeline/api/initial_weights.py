@@ -72,7 +72,7 @@ def _copy_first(tensors: Mapping[str, Tensor], group: dist.ProcessGroup, world: 
     mine = {
         name: [
             f"{tensor.dtype} {tuple(tensor.shape)}",
-            None if tensor.is_meta else zlib.crc32(as_bytes(tensor).numpy().data),
+            None if tensor.is_meta else _crc(tensor),
         ]
         for name, tensor in tensors.items()
     }
@@ -92,6 +92,11 @@ def _copy_first(tensors: Mapping[str, Tensor], group: dist.ProcessGroup, world: 
             dist.broadcast(as_bytes(value), src=dist.get_global_rank(group, 0), group=group)
             tensors[name].data.copy_(value)
             report_progress()
+
+
+def _crc(tensor: Tensor) -> int:
+    values = tensor if isinstance(tensor, nn.Parameter) else tensor.clone()  # after `numpy` a buffer cannot be resized
+    return zlib.crc32(as_bytes(values).numpy().data)
 
 
 def _check_same_constants(model: nn.Module, collectives: Collectives) -> None:

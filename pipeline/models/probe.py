@@ -7,6 +7,7 @@ time. Buffers and other tensors are copies, and attributes, closures and gradien
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
@@ -94,6 +95,8 @@ class Probe(TorchFunctionMode):
                 self.snapshot = Snapshot(self.reachable.holders)
                 self._originals = self._take_stock()
                 stack.callback(self._close)
+            if "torch._dynamo" in sys.modules:  # else nothing is compiled; a trial would use up the recompilations
+                stack.enter_context(torch.compiler.set_stance("force_eager"))
             self.reset()
             yield self
             self._check_uncopied()

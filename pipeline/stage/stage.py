@@ -40,7 +40,7 @@ from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.stage.recompute import ForwardState
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.stage.split_backward import backward_inputs
-from pipeline.stage.state_dict import EXTRA_STATE, Home, copied, find_homes, model_state, read_homes
+from pipeline.stage.state_dict import Home, copied, find_homes, model_state, read_homes
 from pipeline.stage.tied_weights import Tie, borrow, run_hooks
 from pipeline.stage.weights import Version, Weights, parameter_refs
 from pipeline.transport.protocol import Tensors
@@ -91,8 +91,8 @@ class Stage:
         self.device, self.chunks, self.ties = device, chunks, tuple(ties)
         self.modules = [module for chunk in chunks for module in chunk.modules]
         instance = instance_of(module for _, module in self.modules)
-        outer = {} if instance is None else instance.outer_extra_state
-        self._outer_homes = {name: Home(module, EXTRA_STATE) for name, module in outer.items()}
+        self._instance, outer = instance, {} if instance is None else instance.outer_state()
+        self._outer_homes = {name: Home(*home) for name, home in outer.items()}
         self._undo = ExitStack()
         if instance is not None and instance.recipe.in_place:
             instance.recipe.cleanup.callback(self.close)
@@ -559,6 +559,11 @@ class Stage:
         found = (self._outer_homes | find_homes(self.modules)).items()
         return {f"model.{name}": home for name, home in found if home.buffer is None or not home.buffer.is_meta}
 
+    def follow_shapes(self, shapes: Mapping[str, torch.Size]) -> None:
+        """Tell a cut model the shapes of other stages' buffers in a stored state, by their names in `model_state`."""
+        if self._instance is not None:
+            self._instance.follow_shapes({name.removeprefix("model."): shape for name, shape in shapes.items()})
+
     def restore(self, values: Mapping[str, Tensor | None]) -> None:
         """Replace the buffers and then the extra state that `values` has, whatever their shapes."""
         with self._statistics_lock:
@@ -597,7 +602,7 @@ class Stage:
     def frozen_copies(self) -> dict[str, Tensor]:
         """Return the state that other stages store but never send, and that a joining replica must be given."""
         frozen = {f"model.{tie.owner_name}" for tie in self.ties if tie.frozen}
-        outer = read_homes({f"model.{name}": home for name, home in self._outer_homes.items()})
+        outer = read_homes({f"model.{name}": home for name, home in self._outer_homes.items() if home.is_extra})
         copies = {name: tensor for name, tensor in self.borrowed_state().items() if name in frozen}
         return copies | {name: value for name, value in outer.items() if value is not None}
 

@@ -200,6 +200,7 @@ class WeightsState:
         offered shape.
         """
         self._stage.make_writable()
+        self._stage.follow_shapes(shapes)
         borrowed = {name: tensor for name, tensor in self._stage.borrowed_state().items() if name in shapes}
         targets = {name: tensor.data for name, tensor in (self._stage.model_state() | borrowed).items()}
         for name, home in self._changeable().items():

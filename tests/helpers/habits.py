@@ -1,6 +1,6 @@
 """Things that real training scripts do to their models, each as a script that a plain loop can run too.
 
-    heturun -w 2 python3 -m tests.helpers.habits DIR fit|loop NAME... [-- flags]
+    heturun -w 2 python3 tests/helpers/habits.py DIR fit|loop|resume NAME... [-- flags]
 
 trains the named habits one after another, and writes each one's weights, or why it was refused, into DIR.
 """
@@ -150,6 +150,13 @@ def features_in_an_object():
     model, store = Net(), Store()
     model.layers[0].a.register_forward_hook(store.keep)
     return Script(model, lambda model, batch: cross_entropy(model, batch) + store.features["early"].square().mean())
+
+
+@habit
+def inputs_kept_by_a_pre_hook():
+    model, seen = Net(), {}
+    model.layers[0].b.register_forward_pre_hook(lambda layer, inputs: seen.update(x=inputs[0]))
+    return Script(model, lambda model, batch: cross_entropy(model, batch) + seen["x"].square().mean())
 
 
 @habit
@@ -322,6 +329,51 @@ def buffers_outside_the_layers():
     model.register_buffer("seen", torch.zeros(6))
     model.register_buffer("total", torch.zeros(()))
     return Script(model)
+
+
+class Remembering(Net):
+    """Counts its forwards in extra state, and fills a buffer in the first."""
+
+    calls = 0
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("first", None)
+
+    def get_extra_state(self):
+        return torch.tensor(self.calls)
+
+    def set_extra_state(self, state):
+        self.calls = int(state)
+
+    def forward(self, x):
+        self.calls += 1
+        x = self.embed(x) * (1 - 0.05 * self.calls)
+        if self.first is None:
+            self.first = x.detach().mean(0)
+        return self.head(through(self, x - self.first) * (1 - 0.05 * self.calls))
+
+
+@habit
+def state_of_the_root():
+    return Script(Remembering())
+
+
+class Observing(Layer):
+    """Resizes a buffer in place, as the observers of quantisation do."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("largest", torch.zeros(1))
+
+    def forward(self, x):
+        self.largest.resize_(6).copy_(x.detach().amax(0))
+        return super().forward(x)
+
+
+@habit
+def buffer_that_is_resized():
+    return Script(Net(Observing))
 
 
 @habit(refused=r"because the forward changes layers.3.\w+.\w+, and they all use it")
@@ -564,6 +616,18 @@ def train(script, api, path, **options):
         pipe.export(path)
 
 
+def train_with_a_resume(name, path, **options):
+    """Train half of the steps in a loop, and the rest in a new model from the checkpoint."""
+    for first in (0, STEPS // 2):
+        script, checkpoint = script_of(name), path.with_suffix("")
+        with heturun.Pipeline(script.model, script.optimizer, loss=script.loss, microbatches=2, **options) as pipe:
+            if first:
+                pipe.load(checkpoint)
+            for _ in range(STEPS // 2):
+                pipe.step((X, Y))
+            pipe.export(path) if first else pipe.save(checkpoint)
+
+
 def outcome(directory, name):
     """Return the weights that a job has written for a habit, or its error."""
     error = Path(directory, f"{name}.json")
@@ -576,7 +640,10 @@ def main():
     directory, api, *names = arguments[: arguments.index("--")] if "--" in arguments else arguments
     for name in names:
         try:
-            train(script_of(name), api, Path(directory, f"{name}.safetensors"), argv=flags)
+            path = Path(directory, f"{name}.safetensors")
+            train_with_a_resume(name, path, argv=flags) if api == "resume" else train(
+                script_of(name), api, path, argv=flags
+            )
         except UserError as error:
             Path(directory, f"{name}.json").write_text(json.dumps(str(error)))
             if dist.is_initialized():

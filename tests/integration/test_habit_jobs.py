@@ -73,6 +73,12 @@ def test_hooks_under_other_schedules(tmp_path, schedule):
 
 
 @thorough
+def test_state_outside_the_layers_is_resumed_on_every_stage(tmp_path):
+    names = ["state_of_the_root", "buffers_outside_the_layers", "buffer_that_is_resized"]
+    assert_as_in_a_plain_loop(run(tmp_path, "resume", names, "2x1", "--partition", "3,3"), 2)
+
+
+@thorough
 def test_changes_between_steps_with_two_pipelines(tmp_path):
     names = ["gradual_unfreezing", "weights_between_steps", "hooks_and_pruning_begun_later", "gradient_hooks"]
     assert_as_in_a_plain_loop(run(tmp_path, "loop", names, "2x2", "--partition", "3,3"), 2)

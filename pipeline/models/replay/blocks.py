@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator, MutableMapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -17,7 +17,7 @@ from pipeline.models.boundary import Tensors
 from pipeline.models.forward_code import may_unfreeze_others
 from pipeline.models.modes import enter_training_mode, saved_modes
 from pipeline.models.replay.batch import BatchFormat, Loss
-from pipeline.models.replay.intercept import Compute, UnitSeeds
+from pipeline.models.replay.intercept import Compute, Unit, UnitSeeds
 from pipeline.models.replay.meta import Stored
 from pipeline.models.replay.plan import EXTRA_STATE, Plan
 from pipeline.models.replay.redirect import GpuRedirect
@@ -25,7 +25,7 @@ from pipeline.models.replay.released import Released, give_value, release
 from pipeline.models.replay.run import Run, outputs_of, run_trial, run_whole
 from pipeline.models.replay.shell import ModuleTree, Shell
 from pipeline.models.replay.trial import CPU, Conditions, trial_of, without_collectives
-from pipeline.models.replay.units import copy_modules, held_tensors
+from pipeline.models.replay.units import copy_modules, has_extra_state, held_tensors
 from pipeline.models.snapshot import Reachable, Snapshot
 
 
@@ -168,14 +168,35 @@ class Instance(ModuleTree):
     @cached_property
     def may_unfreeze(self) -> bool:
         """Whether the code outside the units may unfreeze parameters."""
-        inside = {part for unit in self.interceptor.units.values() for part in unit.parts}
-        return may_unfreeze_others(module for module in self.model.modules() if module not in inside)
+        return may_unfreeze_others(self.outer_modules.values())
 
     @cached_property
-    def outer_extra_state(self) -> dict[str, nn.Module]:
-        """Full name -> module, of the extra state outside the units: all stages need it, the last stores it."""
-        homes = (name.rpartition(".") for name in self.plan.contents[-1].tensors)
-        return {"".join(home): self.model.get_submodule(home[0]) for home in homes if home[2] == EXTRA_STATE}
+    def is_compiled(self) -> bool:
+        """Whether the user has compiled code outside the units, whose graph an interception would break."""
+        functions = [self.recipe.loss, *(vars(module).get("forward") for module in self.outer_modules.values())]
+        in_place = any(module._compiled_call_impl is not None for module in self.outer_modules.values())
+        return in_place or any(hasattr(function, "_torchdynamo_orig_callable") for function in functions)
+
+    def outer_state(self) -> dict[str, tuple[nn.Module, str]]:
+        """Return full name -> (module, attribute) of the state outside the units that every stage has.
+
+        That is extra state, which the last stage stores, and the user's non-persistent buffers.
+        """
+        found = {}
+        for path, module in self.outer_modules.items():
+            is_table = type(module).__module__.startswith(("transformers.", "timm.", "diffusers."))  # of positions
+            keys = [] if is_table else sorted(module._non_persistent_buffers_set)
+            keys += [EXTRA_STATE] if has_extra_state(module) else []
+            found |= {f"{path}.{key}".lstrip("."): (module, key) for key in keys}
+        return found
+
+    def follow_shapes(self, shapes: Mapping[str, Sequence[int]]) -> None:
+        """Give the buffers of other stages these shapes, which a forward may ask for; and whether they are None."""
+        own = {name for block in self._built for name in self.names(block)}
+        for name, home in self.homes.items():
+            if home.is_buffer and name in shapes and name not in own and (home.tensor is None or home.tensor.is_meta):
+                empty = torch.empty(shapes[name], dtype=getattr(home.tensor, "dtype", None), device="meta")
+                home.table[home.key] = release(empty, getattr(home.tensor, "_location", f"{name} is on another stage"))
 
     def set_mode(self, training: bool) -> None:
         """Switch the whole model to evaluation mode, or back to the modes that it had before."""
@@ -285,6 +306,10 @@ class _Subset(MutableMapping[str, Any]):
         return sum(1 for _ in self)
 
 
+def _plainly(unit: Unit, call: Callable[[], Any]) -> Any:
+    return call()
+
+
 class Segment:
     """Runs consecutive blocks in one forward of the model; if that is all of them, nothing is replayed.
 
@@ -292,9 +317,7 @@ class Segment:
         compute: runs the calls of the units that are computed here.
     """
 
-    def __init__(
-        self, instance: Instance, blocks: range, device: torch.device, compute: Compute = lambda unit, call: call()
-    ) -> None:
+    def __init__(self, instance: Instance, blocks: range, device: torch.device, compute: Compute = _plainly) -> None:
         self.instance, self._blocks, self._device, self._compute = instance, blocks, device, compute
         self._shell = None if len(blocks) == len(instance.plan.starts) else Shell(instance, blocks, device, compute)
 
@@ -305,6 +328,8 @@ class Segment:
         with self._redirect():
             if self._shell is None:
                 batch = recipe.batches.unflatten(inputs)
+                if instance.is_compiled and self._compute is _plainly:
+                    return outputs_of(recipe.loss(instance.model, batch), instance.plan)
                 return outputs_of(run_whole(instance, recipe.loss, batch, seeds, self._compute), instance.plan)
             return Run(self._shell, instance.plan, self._blocks, seeds)(recipe.batches, recipe.loss, inputs)
 

@@ -77,7 +77,11 @@ class AttributeWatch:
     def _note_write(self, name: str, module: nn.Module, value: Any) -> None:
         position, unit = self._place()
         travels = unit is not None and isinstance(value, Tensor) and any(part is module for part in unit.parts)
-        may_be_hook = unit is not None and module not in unit.parts and any(each._forward_hooks for each in unit.parts)
+        may_be_hook = (
+            unit is not None
+            and module not in unit.parts
+            and any(each._forward_hooks or each._forward_pre_hooks for each in unit.parts)
+        )
         self.accesses[name].append(Access(position, unit, True, unit is None or travels or may_be_hook))
         self.values[name] = value
 

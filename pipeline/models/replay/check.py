@@ -141,7 +141,7 @@ def _reseed(trial: Trial, forward: int, unit: int) -> None:
 def _compute(trial: Trial, values: list[tuple[str, Tensor]], unit: Unit, call: Callable[[], Any]) -> Any:
     result = trial.compute(unit, call)
     with torch._C.DisableTorchFunction():
-        dense = (each for each in tensors_in(result) if each.layout is torch.strided and not each.is_nested)
+        dense = (each for each in tensors_in(result) if torch._C._has_storage(each) and not each.is_nested)
         values += [(unit.path, _folded(each)) for each in dense if each.grad_fn is not None and not each.is_complex()]
     return result
 

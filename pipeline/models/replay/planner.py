@@ -191,8 +191,7 @@ def _assign_state(tree: ModuleTree, calls: Positions, reads: Positions) -> None:
         if len(readers[homes[name].identity]) > 1 and homes[name].is_buffer:
             readers[homes[name].identity] = [0]
             plan.shared_buffers.append(name)
-    inside = {id(part) for path in plan.units for part in model.get_submodule(path).modules()}
-    outer = {path: each for path, each in model.named_modules(remove_duplicate=False) if id(each) not in inside}
+    outer = tree.outer_modules
     tensors: list[list[str]] = [[] for _ in plan.starts]
     for name, home in homes.items():
         unread = sorted(holders[home.identity])[:1] or [0] if name.rpartition(".")[0] in outer else []

@@ -199,7 +199,7 @@ class Run(TorchFunctionMode):
             self._seeds.enter(unit, computes=not replayed)
         result, hook_calls, attributes = self._event(unit.path, None, arguments, partial(self._compute, unit, call))
         if replayed:
-            for part, args, kwargs, output in hook_calls:
+            for part, args, kwargs, *output in hook_calls:
                 _call_hooks(unit.parts[part], args, kwargs, output, _ReadOnly(self._missing))
             for path, name, value in attributes:
                 module = unit.module.get_submodule(path)
@@ -215,11 +215,17 @@ class Run(TorchFunctionMode):
         """Return a unit's result, the arguments of its forward hooks, and the tensors that it left in attributes."""
         calls: list[Any] = []
 
-        def record(index: int, module: nn.Module, args: Any, kwargs: Any, output: Any) -> None:
-            calls.append((index, args, kwargs if module._forward_hooks_with_kwargs.keys() - ours else {}, output))
+        def record(index: int, module: nn.Module, args: Any, kwargs: Any, *output: Any) -> None:
+            with_kwargs = module._forward_hooks_with_kwargs if output else module._forward_pre_hooks_with_kwargs
+            calls.append((index, args, kwargs if with_kwargs.keys() - ours else {}, *output))
 
-        hooked = [(index, part) for index, part in enumerate(unit.parts) if part._forward_hooks]
-        handles = [part.register_forward_hook(partial(record, i), prepend=True, with_kwargs=True) for i, part in hooked]
+        handles = [
+            register(partial(record, index), prepend=True, with_kwargs=True)
+            for index, part in enumerate(unit.parts)
+            if part._forward_pre_hooks or part._forward_hooks
+            for hooks, register in _hook_tables(part)
+            if hooks
+        ]
         ours = {handle.id for handle in handles}
         try:
             result = self._shell.compute(unit, call)
@@ -345,13 +351,25 @@ class _ReadOnly(TorchFunctionMode):
         return function(*args, **(kwargs or {}))
 
 
-def _call_hooks(module: nn.Module, args: Any, kwargs: Any, output: Any, mode: _ReadOnly) -> None:
-    """Call a skipped module's forward hooks, by which transformers collects hidden states and router logits."""
-    for key, hook in list(module._forward_hooks.items()):
+def _hook_tables(module: nn.Module) -> tuple[tuple[Any, Callable[..., Any]], ...]:
+    return (module._forward_pre_hooks, module.register_forward_pre_hook), (
+        module._forward_hooks,
+        module.register_forward_hook,
+    )
+
+
+def _call_hooks(module: nn.Module, args: Any, kwargs: Any, output: list[Any], mode: _ReadOnly) -> None:
+    """Call a skipped module's forward hooks, by which transformers collects hidden states and router logits.
+
+    Args:
+        output: the module's result as its only item; empty to call the pre-hooks.
+    """
+    hooks = module._forward_hooks if output else module._forward_pre_hooks
+    with_kwargs = module._forward_hooks_with_kwargs if output else module._forward_pre_hooks_with_kwargs
+    for key, hook in list(hooks.items()):
         with suppress(_NoValue), mode:
-            with_kwargs = key in module._forward_hooks_with_kwargs
-            result = hook(module, args, kwargs, output) if with_kwargs else hook(module, args, output)
-            output = output if result is None else result
+            result = hook(module, args, *([kwargs] if key in with_kwargs else []), *output)
+            output = [result] if output and result is not None else output
 
 
 def _call_loss(loss: Loss, model: nn.Module, batch: Any) -> Any:

@@ -59,6 +59,12 @@ class ModuleTree:
         return Interceptor(self.model, self.plan.units)
 
     @cached_property
+    def outer_modules(self) -> dict[str, nn.Module]:
+        """Path -> module, of all that are not part of a unit."""
+        inside = {id(part) for path in self.plan.units for part in self.model.get_submodule(path).modules()}
+        return {path: each for path, each in self.model.named_modules(remove_duplicate=False) if id(each) not in inside}
+
+    @cached_property
     def homes(self) -> dict[str, Home]:
         return {home.name: home for home in homes_of(self.model)}
 

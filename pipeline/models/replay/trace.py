@@ -244,7 +244,7 @@ class Tracer(Run):
 
 
 def _storage(tensor: Tensor) -> object:
-    return tensor.untyped_storage() if tensor.layout is torch.strided else tensor
+    return tensor.untyped_storage() if torch._C._has_storage(tensor) else tensor
 
 
 def _attribute_tensors(module: nn.Module) -> dict[tuple[str, str], Tensor]:

@@ -15,6 +15,7 @@ from torch import nn
 
 import heturun
 from pipeline.errors import UserError
+from tests.conftest import thorough
 from tests.helpers.habits import HABITS, STEPS, Layer, Net, Script, X, Y, plain_loop, script_of, train
 
 WITHOUT_A_LOOP = [name for name in HABITS if script_of(name).between is None]
@@ -182,3 +183,11 @@ def test_dropout_inside_the_models_own_checkpoints_gets_the_right_gradient():
 def test_a_bad_check_or_example_is_refused(given):
     with pytest.raises(UserError, match=next(iter(given))):
         heturun.fit(Net(), (X, Y), **given, **QUIET)
+
+
+@thorough
+def test_a_compiled_model_stays_one_graph_on_one_stage():
+    script = Script(torch.compile(Net(), backend="eager", fullgraph=True))
+    plain = Script(copy.deepcopy(script.model._orig_mod))
+    train(script, "fit", "w.safetensors")
+    assert_close(script.model._orig_mod.state_dict(), trained_plainly(plain))
