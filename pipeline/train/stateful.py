@@ -34,6 +34,7 @@ from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import allocate_state, state_keys
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import Home
+from pipeline.stage.weights import parameter_refs
 from pipeline.sync.protocol import HasState
 from pipeline.train.lr.plateau import Plateau
 
@@ -203,6 +204,10 @@ class WeightsState:
         self._stage.follow_shapes(shapes)
         borrowed = {name: tensor for name, tensor in self._stage.borrowed_state().items() if name in shapes}
         targets = {name: tensor.data for name, tensor in (self._stage.model_state() | borrowed).items()}
+        names = [(f"model.{name}", id(parameter)) for name, _, parameter in parameter_refs(self._stage.modules)]
+        offered = {key for name, key in names if name in shapes and name in targets}
+        for name in (name for name, key in names if key in offered and name not in shapes):
+            targets.pop(name, None)  # a tied parameter that is stored under another of its names
         for name, home in self._changeable().items():
             stored = next((each for each in (name, _unset(name)) if each in shapes), None)
             if stored == name and not home.takes_any_shape and name in targets and shapes[name] != targets[name].shape:

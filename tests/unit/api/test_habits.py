@@ -191,3 +191,20 @@ def test_a_compiled_model_stays_one_graph_on_one_stage():
     plain = Script(copy.deepcopy(script.model._orig_mod))
     train(script, "fit", "w.safetensors")
     assert_close(script.model._orig_mod.state_dict(), trained_plainly(plain))
+
+
+def test_a_checkpoint_with_one_name_of_a_tied_weight_resumes_where_the_model_is_one_block():
+    def penalised(model, batch):
+        scores = model(batch[0].requires_grad_())
+        return (
+            F.cross_entropy(scores, batch[1])
+            + 0 * torch.autograd.grad(scores.sum(), batch[0], create_graph=True)[0].sum()
+        )
+
+    def fit(epochs, **options):
+        torch.manual_seed(0)
+        heturun.fit(model := Net(tied=True), (X, Y), epochs=epochs, **options, **QUIET)
+        return model.state_dict()
+
+    fit(1, checkpoint="saved")
+    assert_close(fit(2, checkpoint="saved", resume=True, loss=penalised), fit(2))

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+import torch.nn.functional as F
 from torch import nn
 
 import heturun
@@ -113,3 +114,25 @@ def test_every_block_can_be_profiled():
     assert [cost.name for cost in costs][1:4] == [f"model.layers.{index}" for index in range(3)]
     assert sum(cost.parameter_bytes for cost in costs) == sum(each.nbytes for each in model.parameters())
     assert all(cost.output_bytes >= 3 * 12 * 32 * 4 for cost in costs[:-1])
+
+
+def test_a_kept_reference_to_a_parameter_has_the_stashed_version():
+    class Kept(nn.Linear):
+        def __init__(self, *sizes):
+            super().__init__(*sizes)
+            self.kept = [self.weight]
+
+        def forward(self, x):
+            return F.linear(x, self.kept[0], self.bias)
+
+    def trained(kind):
+        torch.manual_seed(0)
+        model = nn.Sequential(*(part for _ in range(3) for part in (kind(6, 6), nn.Tanh())))
+        batches = [(torch.randn(2, 6), torch.arange(2)) for _ in range(6)]
+        job = Job(
+            model=heturun.cut(model, batches[0]), counts=(2, 1), schedule="pipedream", microbatches=1, batches=6,
+            criterion=WeightedMean(), batch=lambda index: (batches[index], (torch.ones(2),)),
+        )  # fmt: skip
+        return train(job)
+
+    torch.testing.assert_close(trained(Kept), trained(nn.Linear), rtol=0, atol=0)
