@@ -1,7 +1,8 @@
 """Find the Python state that a model's forward can change, and restore it.
 
 Besides the attributes of its modules, a forward reaches state through hooks, closures and globals. Objects of installed
-libraries, such as a log writer, are not looked into: they may have threads of their own.
+libraries are looked into only where they are a layer's data, such as the scales of quantised weights. Others, such as a
+log writer, may have threads of their own.
 """
 
 from __future__ import annotations
@@ -9,8 +10,9 @@ from __future__ import annotations
 import random
 import sys
 import sysconfig
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import is_dataclass
 from functools import cache, partial
 from operator import is_
 from types import CellType, CodeType, FunctionType, MethodType, SimpleNamespace
@@ -25,6 +27,7 @@ MAX_DEPTH = 6  # references that are followed from a module or a function
 _SCALARS = frozenset({bool, int, float, str, bytes, type(None)})
 _GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 _MEMBERS = ("_modules", "_parameters", "_buffers")
+_TABLES = frozenset({dict, OrderedDict, set, list, tuple})
 _ABSENT = object()
 
 
@@ -61,6 +64,7 @@ class Reachable:
         self.tensors: dict[int, tuple[str, Tensor]] = {}
         self.modules: dict[int, tuple[str, nn.Module]] = {}
         self._functions = functions
+        self._data: set[int] = set()  # the ids of objects of libraries that are looked into
         self._seen: set[object] = {id(part) for module in skip for part in module.modules()}
         pending = deque((name, part, 0) for name, part in (() if model is None else model.named_modules()))
         pending += ((name, value, 0) for name, value in (code or {}).items())
@@ -85,6 +89,9 @@ class Reachable:
                 yield from ((f"{name}[{key!r:.40}]", each) for key, each in items if type(each) not in _SCALARS)
         elif isinstance(value, Tensor):
             self.tensors[id(value)] = name, value
+            yield from self._visit_object(name, value) if isinstance(value, nn.Parameter) and not value.is_meta else ()
+        elif id(value) in self._data:
+            yield from self._visit_object(name, value)
         elif isinstance(value, nn.Module | SimpleNamespace) or (_is_users(type(value)) and hasattr(value, "__dict__")):
             yield from self._visit_object(name, value)
         elif self._functions:
@@ -99,6 +106,8 @@ class Reachable:
                 self._hold(_joined(name, key), each)
                 yield from ((_joined(name, member), held) for member, held in each.items())
             elif type(each) not in _SCALARS:
+                if type(each) not in _TABLES and _is_data_of(value, each):
+                    self._data.add(id(each))
                 yield _joined(name, key), each
         if self._functions and _is_users(type(value)):
             yield type(value).__name__, type(value)
@@ -138,6 +147,15 @@ def _names_in(code: CodeType) -> Iterator[str]:
 
 def _joined(path: str, name: object) -> str:
     return f"{path}.{name}" if path else str(name)
+
+
+def _is_data_of(holder: Any, value: Any) -> bool:
+    """Whether an attribute is a dataclass, holds tensors, or comes from the same library as its holder."""
+    package = str(type(value).__module__).partition(".")[0]
+    if callable(value) or not hasattr(value, "__dict__") or _is_ours(package) or package in sys.stdlib_module_names:
+        return False
+    is_related = package != "torch" and package == str(type(holder).__module__).partition(".")[0]
+    return is_related or is_dataclass(value) or any(isinstance(each, Tensor) for each in vars(value).values())
 
 
 def _is_ours(module: str | None) -> bool:

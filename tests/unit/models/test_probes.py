@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from dataclasses import make_dataclass
 from functools import partial
 from itertools import count
 
@@ -13,7 +14,12 @@ from torch import nn
 import heturun
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.profiler import block_sizes, extrapolated_sizes, profile_blocks
+from pipeline.models.replay.cut import CutOptions, cut
 from tests.helpers.model_families import FAMILIES
+
+
+PackingNote = make_dataclass("PackingNote", [("is_packed", bool, False)])
+PackingNote.__module__ = "numpy"  # an installed library
 
 
 def profile(model):
@@ -62,3 +68,19 @@ def test_measuring_blocks_that_cannot_be_copied_leaves_no_trace(measure):
     assert calls == [] and not any(hasattr(part, "seen") for part in parts)
     assert parts[0].weight.grad is gradient and gradient.eq(1).all() and parts[0].bias.grad is None
     assert len(parts[2].weight._post_accumulate_grad_hooks) == 1
+
+
+def test_state_in_a_librarys_objects_and_on_parameters_is_restored():
+    """bitsandbytes repacks a weight in a forward, and notes that in an object on it."""
+
+    class Repacking(nn.Linear):
+        def forward(self, x):
+            if not self.weight.note.is_packed:
+                self.weight.data, self.weight.is_repacked = -self.weight.data, True
+                self.weight.note.is_packed = True
+            return super().forward(x)
+
+    model = nn.Sequential(Repacking(4, 4), nn.Linear(4, 2))
+    model[0].weight.note = note = PackingNote()
+    cut(model, (torch.randn(2, 4), torch.arange(2)), options=CutOptions(in_place=True))
+    assert not note.is_packed and not hasattr(model[0].weight, "is_repacked")
