@@ -90,9 +90,11 @@ class Reachable:
         elif isinstance(value, Tensor):
             self.tensors[id(value)] = name, value
             yield from self._visit_object(name, value) if isinstance(value, nn.Parameter) and not value.is_meta else ()
-        elif id(value) in self._data:
-            yield from self._visit_object(name, value)
-        elif isinstance(value, nn.Module | SimpleNamespace) or (_is_users(type(value)) and hasattr(value, "__dict__")):
+        elif (
+            id(value) in self._data
+            or isinstance(value, nn.Module | SimpleNamespace)
+            or (_is_users(type(value)) and hasattr(value, "__dict__"))
+        ):
             yield from self._visit_object(name, value)
         elif self._functions:
             yield from _referred_by_code(name, value)

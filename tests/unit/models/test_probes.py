@@ -17,7 +17,6 @@ from pipeline.models.profiler import block_sizes, extrapolated_sizes, profile_bl
 from pipeline.models.replay.cut import CutOptions, cut
 from tests.helpers.model_families import FAMILIES
 
-
 PackingNote = make_dataclass("PackingNote", [("is_packed", bool, False)])
 PackingNote.__module__ = "numpy"  # an installed library
 
