@@ -77,13 +77,13 @@ def run_name(name: str, *, now: datetime) -> str:
     return name or now.strftime("%Y-%m-%d_%H-%M-%S")
 
 
-MAX_POINTS = 200_000  # of the loss curve, which every checkpoint stores
+MAX_POINTS = 4096  # of the loss curve; every checkpoint stores it, which takes about 2 kB of memory a point
 
 
 class Losses:
     """The loss curve, from the sums of all pipelines, some of which report late.
 
-    Beyond `MAX_POINTS`, every second point is dropped.
+    Beyond `MAX_POINTS` updates, it keeps every second, then every fourth and so on, and all of the `open_updates` last.
 
     >>> losses = Losses(lambda sums: {"loss": sums["loss"] / sums["samples"]})
     >>> losses.add(1, {"loss": 2.0, "samples": 1.0})
@@ -96,6 +96,7 @@ class Losses:
         self._means, self._most = means, open_updates
         self._settled: list[tuple[float, float]] = []
         self._open: dict[float, dict[str, float]] = {}  # update -> sums that may still grow
+        self._stride = 1  # updates between two settled points
         self.last: float | None = None
 
     def add(self, update: float, sums: Sums) -> None:
@@ -104,9 +105,14 @@ class Losses:
         self.last = self._means(self._open[update])["loss"]
         while len(self._open) > self._most:
             oldest = min(self._open)
-            self._settled.append((oldest, self._means(self._open.pop(oldest))["loss"]))
-        if len(self._settled) > MAX_POINTS:
-            del self._settled[1::2]
+            self._settle(oldest, self._means(self._open.pop(oldest))["loss"])
+
+    def _settle(self, update: float, loss: float) -> None:
+        while update > MAX_POINTS * self._stride:
+            self._stride *= 2
+            self._settled = [point for point in self._settled if (point[0] - 1) % self._stride == 0]
+        if (update - 1) % self._stride == 0:
+            self._settled.append((update, loss))
 
     def points(self) -> list[tuple[float, float]]:
         """Return (update, loss) pairs in order."""
@@ -115,7 +121,7 @@ class Losses:
 
     def restore(self, points: Iterable[tuple[float, float]]) -> None:
         """Continue from the points of a checkpoint."""
-        self._settled, self._open = list(points), {}
+        self._settled, self._open, self._stride = list(points), {}, 1
 
 
 class Traffic(NamedTuple):
@@ -151,7 +157,7 @@ class MetricsLogger:
 
     @property
     def curve(self) -> list[tuple[float, float]]:
-        """The loss of every update, over all pipelines."""
+        """The loss by update, over all pipelines; that of a long run is thinned."""
         return self.losses.points()
 
     def start(self, epochs: int, iterations: int, **extra: Any) -> None:

@@ -137,6 +137,22 @@ def test_long_curve_is_downsampled(monkeypatch: pytest.MonkeyPatch) -> None:
     assert all(update == loss for update, loss in points)
 
 
+def extended(losses: Losses, updates: range) -> list[tuple[float, float]]:
+    for update in updates:
+        losses.add(update, {"loss": 1.0 * update, "samples": 1.0, "correct": 0.0})
+    return losses.points()
+
+
+def test_curve_of_a_long_run_is_short_and_evenly_spaced_also_after_a_resume() -> None:
+    whole, first, resumed, dense = (Losses(Classification().means, open_updates=2) for _ in range(4))
+    expected = [(update, update) for update in (*range(1, 19_999, 8), 19_999, 20_000)]
+    assert extended(whole, range(1, 20_001)) == expected
+    resumed.restore(extended(first, range(1, 10_001)))
+    assert extended(resumed, range(10_001, 20_001)) == expected
+    dense.restore((update, update) for update in range(1, 19_001))  # as earlier releases stored it
+    assert extended(dense, range(19_001, 20_001)) == expected
+
+
 class RecordingWriter:
     def __init__(self) -> None:
         self.events: list[tuple[str, dict]] = []
