@@ -238,7 +238,10 @@ VARIANTS = {  # name: options, and the learning rates that study `rates` tries; 
     "CHOCO, sign, ring": (f"{ON_RING} sign", (0.05, 0.2)),
     "CHOCO, sign, non-IID data": (f"{ON_RING} sign {NON_IID}", (0.05, 0.2)),
     # Without the optimiser's momentum of 0.9, ten times CHOCO's rates give steps of the same length.
-    "MoTEF, sign, non-IID data": (f"--sync motef --momentum 0 --compressor sign {NON_IID}", (0.5, 2.0)),
+    "MoTEF, sign, non-IID data": (
+        f"--sync motef --momentum 0 --compressor sign --consensus-stepsize 0.46 {NON_IID}",
+        (0.5, 2.0),
+    ),
 }
 
 

@@ -6,6 +6,8 @@ Each comes from the first of these that has it:
     2. the checkpoint that is resumed, unless the run changes to a synchroniser with another default
     3. the synchroniser's defaults, under `--optimizer sgd`
     4. the default of the option; under `--optimizer muon`, torch's momentum for Muon
+
+The consensus step size of MoTEF with the sign compressor is chosen in the same order, under any optimiser.
 """
 
 from __future__ import annotations
@@ -30,6 +32,8 @@ REDUCED_MOMENTUM = 0.5
 MUON_MOMENTUM = 0.95
 # Error feedback delivers part of each gradient late, which acts like additional momentum.
 DELAYED_BY_COMPRESSION = ("ef_sgd", "dist_sync", "hetpipe")
+# At the step size that the sign's contraction factor suggests, 0.46, MoTEF fails to train some small networks.
+MOTEF_STEPSIZE = 0.1
 
 
 def with_sgd_defaults(settings: Settings, *, pipelines: int, synchronised: bool, stored: Mapping[str, Any]) -> Settings:
@@ -40,6 +44,8 @@ def with_sgd_defaults(settings: Settings, *, pipelines: int, synchronised: bool,
         stored: the settings of the checkpoint that is resumed; empty for a new run.
     """
     settings = _with_order(settings, synchronised=synchronised, stored=stored)
+    if synchronised:
+        settings = _with_consensus_stepsize(settings, stored)
     defaults = synchroniser_defaults(settings.to_values(), pipelines=pipelines)
     defaults_before = synchroniser_defaults(stored, pipelines=pipelines) if stored else {}
     final: dict[str, Any] = {}
@@ -102,6 +108,19 @@ def _with_order(settings: Settings, *, synchronised: bool, stored: Mapping[str, 
         order = momentum_order(stored.get)
         logger.info(f"keeping --momentum-order {order} from the checkpoint; set --momentum-order to override")
     return replace(settings, momentum_order=order)
+
+
+def _with_consensus_stepsize(settings: Settings, stored: Mapping[str, Any]) -> Settings:
+    """Make the step size of MoTEF with the sign compressor explicit, so that checkpoints record it."""
+
+    def is_motef_with_sign(values: Mapping[str, Any]) -> bool:
+        return chosen(values.get) == "motef" and values.get("compressor") in (None, "sign")
+
+    if settings.consensus_stepsize is not None or not is_motef_with_sign(settings.to_values()):
+        return settings
+    # A stored None stands for the step size that is derived from the compressor.
+    stepsize = stored.get("consensus_stepsize") if is_motef_with_sign(stored) else MOTEF_STEPSIZE
+    return replace(settings, consensus_stepsize=stepsize)
 
 
 def _unset(settings: Settings) -> dict[str, float]:

@@ -33,6 +33,7 @@ from tests.helpers.tiny_task import tiny_task
 MODELS = {  # name: --model, --image-size, other options
     "batchnorm": (f"{__file__}:two_convolutions", 8, "--batch-size 33 --epochs 8 --validate-every 8"),
     "small": (f"{ROOT}/examples/small.py:net", 16, "--batch-size 32 --epochs 15 --validate-every 15"),
+    "plain": (f"{__file__}:plain_convolutions", 8, "--batch-size 32 --epochs 8 --validate-every 8"),
 }
 
 
@@ -41,6 +42,13 @@ def two_convolutions(num_classes: int) -> list[Callable[[], nn.Module]]:
         partial(nn.Conv2d, 3, 16, 3, padding=1), partial(nn.BatchNorm2d, 16), nn.ReLU,
         partial(nn.Conv2d, 16, 32, 3, stride=2, padding=1), partial(nn.BatchNorm2d, 32), nn.ReLU,
         nn.Flatten, partial(nn.Linear, 32 * 4 * 4, num_classes),
+    ]  # fmt: skip
+
+
+def plain_convolutions(num_classes: int) -> list[Callable[[], nn.Module]]:
+    return [
+        partial(nn.Conv2d, 3, 16, 3, padding=1), nn.ReLU, partial(nn.Conv2d, 16, 16, 3, padding=1), nn.ReLU,
+        nn.Flatten, partial(nn.Linear, 16 * 8 * 8, num_classes),
     ]  # fmt: skip
 
 
@@ -86,6 +94,40 @@ def test_every_synchroniser_learns_the_digits_with_its_defaults(tmp_path: Path, 
 @pytest.mark.parametrize("name", ["ef_sgd", "ef_sign_sgd"])
 def test_error_feedback_learns_the_digits_without_norm_layers(tmp_path: Path, name: str) -> None:
     assert accuracy(tmp_path, f"--sync {name}", model="small") >= 0.8
+
+
+@thorough
+def test_motef_learns_the_digits_without_norm_layers(tmp_path: Path) -> None:
+    assert accuracy(tmp_path, "--sync motef", model="plain") >= 0.8
+
+
+@pytest.mark.parametrize(
+    ("options", "stored", "expected"),
+    [
+        ("--sync motef", {}, 0.1),
+        ("--sync motef --compressor sign --optimizer adamw", {}, 0.1),
+        ("--sync motef --consensus-stepsize 0.3", {}, 0.3),
+        ("--sync motef --compressor top-k:0.01", {}, None),
+        ("--sync parallel_choco", {}, None),
+        ("--sync motef", {"sync": "motef"}, None),
+        ("--sync motef", {"sync": "motef", "consensus_stepsize": 0.3}, 0.3),
+        ("--sync motef", {"sync": "parallel_choco", "consensus_stepsize": 0.3}, 0.1),
+    ],
+)
+def test_motef_gets_a_small_consensus_stepsize_unless_it_resumes(
+    options: str, stored: dict[str, Any], expected: float | None
+) -> None:
+    values = Settings(**stored).to_values() if stored else {}
+    final = with_sgd_defaults(parse_resnet(options.split()), pipelines=4, synchronised=True, stored=values)
+    assert final.consensus_stepsize == expected
+
+
+def test_checkpoints_of_motef_record_its_consensus_stepsize(tmp_path: Path) -> None:
+    common = f"--sync motef --batch-size 8 --checkpoint {tmp_path}/ck --out {tmp_path}/out --runs {tmp_path}/runs"
+    for options in ("--epochs 1", "--resume --epochs 2"):
+        train_in_threads(parse_resnet(f"{common} {options}".split()), tiny_task(train_size=32), pipelines=2)
+    last = checkpoint_settings(str(tmp_path / "ck"))
+    assert (last["epochs"], last["consensus_stepsize"]) == (2, 0.1)
 
 
 def resolved(settings: Settings, **more: Any) -> tuple[float, float, list[str]]:
