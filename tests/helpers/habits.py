@@ -160,6 +160,27 @@ def inputs_kept_by_a_pre_hook():
 
 
 @habit
+def hooks_and_flags_for_one_forward():
+    class Switched(Layer):
+        factor = 1.0
+
+        def forward(self, x):
+            return super().forward(x) * self.factor
+
+    def loss(model, batch):
+        halving = model.layers[0].register_forward_hook(lambda layer, inputs, output: output / 2)
+        model.layers[1].factor *= 3
+        total = cross_entropy(model, batch)
+        halving.remove()
+        model.layers[1].factor /= 3
+        return total
+
+    model = Net(Switched)
+    model.layers[1].factor = 1.0
+    return Script(model, loss)
+
+
+@habit
 def counter_in_a_closure():
     model, calls = Net(), 0
 

@@ -182,7 +182,7 @@ class Instance(ModuleTree):
 
         That is extra state, which the last stage stores, and the user's non-persistent buffers.
         """
-        found = {}
+        found: dict[str, tuple[nn.Module, str]] = {}
         for path, module in self.outer_modules.items():
             is_table = type(module).__module__.startswith(("transformers.", "timm.", "diffusers."))  # of positions
             keys = [] if is_table else sorted(module._non_persistent_buffers_set)
@@ -334,7 +334,7 @@ class Segment:
             return Run(self._shell, instance.plan, self._blocks, seeds)(recipe.batches, recipe.loss, inputs)
 
     def _redirect(self) -> AbstractContextManager[Any]:
-        is_needed = self.instance.plan.names_gpus and self._device.type == "cuda"
+        is_needed = self._device.type == "cuda" and self.instance.plan.named_gpus - {self._device.index}
         return GpuRedirect(self._device) if is_needed else nullcontext()
 
     def in_backward(self, seeds: UnitSeeds) -> AbstractContextManager[None]:

@@ -167,7 +167,7 @@ def _cut(template: nn.Module, batches: BatchFormat, loss: Loss, stored: Stored, 
             else:
                 batch = batches.unflatten(trial.on_device(example))
                 plan.metrics = tuple(loss_and_metrics(run_trial(trial, loss, batch))[1])
-            plan.names_gpus = trial.redirect.was_needed
+            plan.named_gpus = trial.redirect.named
         return plan
 
     # One block needs a trial only for the names of the loss function's further values, and on a GPU but the first.

@@ -19,6 +19,7 @@ Handler = Callable[["Unit", Callable[..., Any], Any, Any], Any]  # (unit, functi
 Compute = Callable[["Unit", Callable[[], Any]], Any]  # runs a unit's call, and may act before and after it
 _CALL = "_compiled_call_impl"  # torch.nn.Module.__call__ prefers this attribute of an instance
 _OWN_CALL = "_intercepted_call"  # its counterpart for a class with a `__call__` of its own
+INTERCEPTED = (_CALL, _OWN_CALL, "forward")  # the attributes that an interception overrides
 _ABSENT = object()
 
 

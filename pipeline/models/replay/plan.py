@@ -59,7 +59,7 @@ class Plan:
         random_functions: further functions that were seen to draw random numbers.
         metrics: the names of the values that the loss function returns beside the loss.
         recomputes: whether code outside the units uses torch.utils.checkpoint.
-        names_gpus: whether the forward puts tensors on another GPU than this rank's, unless it is redirected.
+        named_gpus: the GPUs that the forward's code names; a stage on any other must redirect it.
         views: the names of two parameters that share their memory.
         is_traced: false for the one block of a model that trains on one stage.
         joined: the spans that keep several units in one block, the longest first.
@@ -83,7 +83,7 @@ class Plan:
     random_functions: set[str] = field(default_factory=set)
     metrics: tuple[str, ...] = ()
     recomputes: bool = False
-    names_gpus: bool = False
+    named_gpus: set[int] = field(default_factory=set)
     views: list[tuple[str, str]] = field(default_factory=list)
     is_traced: bool = True
     joined: list[Span] = field(default_factory=list)

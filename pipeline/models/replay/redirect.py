@@ -14,12 +14,12 @@ class GpuRedirect(TorchFunctionMode):
     """Replaces every GPU that a torch function is given by `device`.
 
     Attributes:
-        was_needed: whether it has replaced one.
+        named: the indices of the GPUs that were given; 0 for one without an index.
     """
 
     def __init__(self, device: torch.device) -> None:
         super().__init__()
-        self._device, self.was_needed = device, False
+        self._device, self.named = device, set[int]()
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -32,6 +32,5 @@ class GpuRedirect(TorchFunctionMode):
     def _replaced(self, given: Any) -> Any:
         if not (type(given) is int or (isinstance(given, str | torch.device) and str(given).startswith("cuda"))):
             return given
-        index = given if type(given) is int else int(str(given).partition(":")[2] or 0)
-        self.was_needed |= index != self._device.index
+        self.named.add(given if type(given) is int else int(str(given).partition(":")[2] or 0))
         return self._device

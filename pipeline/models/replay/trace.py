@@ -14,7 +14,7 @@ from pipeline.errors import UserError
 from pipeline.models.boundary import Tensors
 from pipeline.models.replay.batch import BatchFormat, Loss, loss_and_metrics
 from pipeline.models.replay.carried import AttributeWatch, dependencies
-from pipeline.models.replay.intercept import Unit, checkpoint_region
+from pipeline.models.replay.intercept import INTERCEPTED, Unit, checkpoint_region
 from pipeline.models.replay.plan import END, Origin, Plan, Span
 from pipeline.models.replay.run import Run
 from pipeline.models.replay.shell import ModuleTree, Shell
@@ -70,19 +70,23 @@ class Tracer(Run):
         self._foreign_uses = defaultdict[int, set[int]](set)  # id of a parameter outside the model -> positions
         self._previous = 0  # the position of the last event
         self._regions: dict[Any, int] = {}  # frame of a torch.utils.checkpoint call -> the position at its start
-        self._outside = Snapshot({})  # the Python state outside the units
+        self._before = self._outside = Snapshot({})  # all Python state at the start, and that outside the units
 
     def trace(self, batches: BatchFormat, loss: Loss, example: Tensors) -> Tracer:
         """Run the forward, and return this tracer."""
         trial = self._trial
-        holders = trial.probe.reachable.holders
-        before, self._outside = Snapshot(holders), Snapshot(_outside_units(trial.probe.reachable, self._tree))
+        self._before = Snapshot(trial.probe.reachable.holders)
+        self._outside = Snapshot(_outside_units(trial.probe.reachable, self._tree))
         with trial.forward(), self._watch.watching():
             self(batches, loss, trial.on_device(example))
-        self.changed = before.changes()
+        self.changed = self._before.changes()
         if self.temporary:
-            lasting = self._outside.changes(Reachable(trial.model, {"loss": loss}).holders)
-            self.temporary = {name: each for name, each in self.temporary.items() if name not in lasting}
+            lasting = self._before.changes(Reachable(trial.model, {"loss": loss}).holders)
+            self.temporary = {  # keys that are not names, such as the numbers of hooks, differ in the next forward
+                name: (holder, key if isinstance(key, str) else None)
+                for name, (holder, key) in self.temporary.items()
+                if name not in lasting
+            }
         for name, accesses in self._watch.accesses.items():
             if name in self._tree.homes:  # a buffer that is assigned anew
                 self.state_reads[name].update(each.position for each in accesses if each.is_write)
@@ -179,6 +183,10 @@ class Tracer(Run):
         return position
 
     def _advance(self, position: int, arguments: Sequence[Any]) -> None:
+        if len(self.order) == 1:  # looking at all state at every unit would take quadratic time
+            self.temporary |= {
+                name: each for name, each in self._before.changes().items() if each[1] not in INTERCEPTED
+            }
         self.temporary |= self._outside.changes()
         super()._advance(position, arguments)
 
