@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.nn.functional import softplus
 
 from pipeline.settings import Settings
-from pipeline.sync import Synchroniser, make_synchroniser
+from pipeline.sync import BaseSynchroniser, make_synchroniser
 from pipeline.sync.comm_ops import CommGenerator
 from pipeline.sync.decentralized.stepsize_tuning import distances, mix_all
 from pipeline.sync.protocol import Part
@@ -109,7 +109,7 @@ def regress(settings: Settings, *, nodes: int = NODES) -> list[float]:
     return gaps
 
 
-def _combined(syncs: Sequence[Synchroniser], gradients: Tensor, step: int) -> Tensor:
+def _combined(syncs: Sequence[BaseSynchroniser], gradients: Tensor, step: int) -> Tensor:
     """Apply each synchroniser's local gradient transformation, if it has one; it must not communicate."""
     if "gradients" not in syncs[0].acts_on:
         return gradients

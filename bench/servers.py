@@ -246,14 +246,14 @@ def training(variant: Variant, x: Any, p2p: Any, stage_number: int) -> Callable[
         Stage([Chunk(blocks)], make_optimizer_factory(settings), device=torch.device("cpu")),
         make_synchroniser(settings),
     )
-    vector = StageVector(stage, gradients=sync.updates_elsewhere)
+    vector = StageVector(stage, gradients=sync.server_side_optimizer)
     sync.begin(vector.read(), vector.parts)
     comm_context = CommContext(SingleReplicaGroups(), p2p, MixStats(), stage_number, 0, shares=(1.0,))
     runner = ThreadRunner("exchanging gradients", longest_s=TIMEOUT_S)
     watching = partial(EarlyGradients, stage.weights, vector, late=frozenset(), background=runner)
     early = (lambda send: watching(send=send)) if variant.overlaps else None
     mixer, reducer = NoMixer(), NoReducer()
-    if sync.updates_elsewhere:
+    if sync.server_side_optimizer:
         kind = ReceivingMixer if variant.overlaps else Mixer
         mixer = kind(vector, sync, comm_context, guard=nullcontext(), background=runner, early=early)
     else:

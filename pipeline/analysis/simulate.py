@@ -214,13 +214,13 @@ def build_job(
         remote_activation_bytes=costs.sent_bytes(settings.activation_compression),
         weight_bytes=_sum_by_worker(costs.parameter_bytes, workers),
         link_bytes=costs.link_bytes(workers),
-        vectors=1 + sync.updates_elsewhere + (num_moments(settings) if settings.sync_momentum == "average" else 0),
+        vectors=1 + sync.server_side_optimizer + (num_moments(settings) if settings.sync_momentum == "average" else 0),
         pace=pace,
         delay_s=pace(server_hosts[0], hosts[0][0]).latency_s,
         early=settings.emulate is not None,
         alike=not is_plugin(settings.synchroniser)
         and sync.partners == "all"
-        and sync.at_stops == "average"
+        and sync.at_sync_point == "average"
         and not hetero.leaving,
     )
 

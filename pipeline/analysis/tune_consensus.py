@@ -32,7 +32,7 @@ def tune_consensus(
     check_outputs_writable([Output("out", picture, "whole file")])
     settings = Settings(sync="parallel_choco", topology=topology, compressor=compressor)
     tried = {gamma: replace(settings, consensus_stepsize=gamma) for gamma in stepsizes or GRID}
-    make_synchroniser(settings).says(1, replicas)
+    make_synchroniser(settings).describe(1, replicas)
     compression = make_compressor(compressor, settings)
     proven = proven_stepsize(read_topology(topology).of(replicas)[0], contraction_factor(compression))
 

@@ -1,5 +1,10 @@
 """Public names of earlier releases that were renamed, or moved to another module."""
 
+_PROTOCOLS = (
+    "Synchroniser ParameterMixing GradientCombining HasState PeerServing StalenessGating UsesServers "
+    "FullSynchroniser StatefulSynchroniser"
+)
+
 # Module -> old name -> its current name there, or "module:name".
 OLD_NAMES: dict[str, dict[str, str]] = {
     "pipeline.cluster.cpu_limits": {"own_cores": "available_cores", "own_share": "threads_per_worker"},
@@ -161,10 +166,17 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "Stage": "pipeline.stage.stage:Stage",
         "StageOptions": "pipeline.stage.blocks:StageOptions",
     },
-    "pipeline.sync": {"SyncSettings": "SyncConfig"},
+    "pipeline.sync": {
+        "FullSynchroniser": "pipeline.legacy.sync_protocols:FullSynchroniser",
+        "SyncSettings": "SyncConfig",
+        "Synchroniser": "pipeline.legacy.sync_protocols:Synchroniser",
+    },
     "pipeline.sync.comm_ops": {"Dialogue": "CommGenerator", "Standing": "ReplicaContext"},
     "pipeline.sync.compression.protocol": {"Drawing": "RandomCompressor", "Memoryless": "StatelessCompressor"},
-    "pipeline.sync.protocol": {"Plain": "BaseSynchroniser"},
+    "pipeline.sync.protocol": {
+        "Plain": "BaseSynchroniser",
+        **{name: f"pipeline.legacy.sync_protocols:{name}" for name in _PROTOCOLS.split()},
+    },
     "pipeline.train.plan": {
         "EVEN": "NO_SLOWDOWNS",
         "Pace": "EmulatedTiming",

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from pipeline.core.peers import Peer
 from pipeline.sync.comm_ops import Payload
-from pipeline.sync.protocol import FullSynchroniser
+from pipeline.sync.protocol import BaseSynchroniser
 
 
 class Carrier(Protocol):
@@ -62,7 +62,7 @@ class Carrier(Protocol):
         """Give each peer its payload and return theirs, in new memory on the host or on this replica's device."""
 
 
-def mixes_on_device(transport: str, sync: FullSynchroniser) -> bool:
+def mixes_on_device(transport: str, sync: BaseSynchroniser) -> bool:
     """Whether `--replica-transport` gives the rounds of `sync` to NCCL, which serves only those that block the program.
 
     Such a round must not overlap a pipeline transfer. So its group is asked for right before the update

@@ -37,7 +37,7 @@ from pipeline.replicas.protocol import Participants, ReplicaState
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, drive_generator, mean_of
 from pipeline.stage.executor import Reducer
 from pipeline.sync.compression.ops.chunking import pieces
-from pipeline.sync.protocol import FullSynchroniser
+from pipeline.sync.protocol import BaseSynchroniser
 
 
 class ElasticReplicas:
@@ -69,7 +69,7 @@ class ElasticReplicas:
         segments: Segments,
         plan: TrainSampler,
         dispatcher: BatchDispatcher,
-        sync: FullSynchroniser,
+        sync: BaseSynchroniser,
         reducer: Reducer,
         mixer: Mixer | NullMixer,
         probe: ConsensusProbe,
@@ -294,7 +294,7 @@ class ElasticReplicas:
         self._state.weights_replaced(self.k * self._sampler.microbatches)
         # although some replicas have made more updates than others
         self.mixer.step = self._steps_before(self.segment + 1)
-        if self.sync.at_stops == "keep":
+        if self.sync.at_sync_point == "keep":
             self._local_weights = local
         else:
             self._health.after_round(mean)
@@ -324,7 +324,7 @@ class ElasticReplicas:
             group = client.final(segment, attempt).result()
             stop = self._learn_end() if self._interruptible else None
             lost = client.lost_servers
-            settle = self.sync.settle(local, group)
+            settle = self.sync.final_average(local, group)
             mean = drive_generator(settle, self._group.comm_context)  # None: the survivors try again
             if not self._copy_buffers(group):
                 mean = None
@@ -376,10 +376,10 @@ class ElasticReplicas:
 
     @property
     def per_replica_kinds(self) -> tuple[str, ...]:
-        if self.sync.at_stops == "keep":
+        if self.sync.at_sync_point == "keep":
             return "model", "optim", "sync"
         momenta = ("optim",) if self._per_replica_momentum else ()
-        return (*momenta, *(f"sync.{name}" for name in sorted(self.sync.differs)))
+        return (*momenta, *(f"sync.{name}" for name in sorted(self.sync.per_replica_keys)))
 
     @contextmanager
     def local_weights(self) -> Iterator[None]:

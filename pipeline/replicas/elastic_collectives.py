@@ -86,7 +86,7 @@ def make_job_rules(settings: Settings, hosts: tuple[tuple[str, ...], ...], *, se
         connect_within=settings.connect_within,
         wait="hidden" if sync.timing == "background" and settings.wait == "adaptive" else settings.wait,
         seed=settings.seed,
-        even=sync.even,
+        even=sync.equal_batches,
         fixed=settings.synchroniser in GOSSIPING or settings.partition_data != "random",
         team=settings.team,
         min_replicas=settings.min_replicas,

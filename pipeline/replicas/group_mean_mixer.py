@@ -19,13 +19,13 @@ from pipeline.replicas.shm.carrier import SharedMemoryCarrier
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 from pipeline.sync.model_averaging.adpsgd import MatchedAdPsgd
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
-from pipeline.sync.protocol import Synchroniser
+from pipeline.sync.protocol import BaseSynchroniser
 
 SHORT_BACKWARD_S = 0.005  # about the time that forming a group takes on a busy host
 HISTORY_SIZE = 64  # backward passes
 
 
-def is_plain_group_mean(sync: Synchroniser) -> bool:
+def is_plain_group_mean(sync: BaseSynchroniser) -> bool:
     """Whether every round of `sync` is a blocking average of the weights and nothing else; a subclass may do more."""
     return type(sync) in (PartialReduce, MatchedAdPsgd) and sync.timing == "blocking"
 

@@ -27,7 +27,7 @@ from pipeline.replicas.momentum import KeepMomentum, MomentumPolicy
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, CommContext, drive_generator
 from pipeline.stage.executor import NoMixer
 from pipeline.sync.comm_ops import CommGenerator, Payload
-from pipeline.sync.protocol import ParameterMixing, PeerServing, StalenessGating, UsesServers
+from pipeline.sync.protocol import BaseSynchroniser
 from pipeline.sync.timing import TIMINGS, MixOp, MixPoint
 
 
@@ -40,10 +40,6 @@ class FlatWeights(Protocol):
     def read_into(self, x: Tensor) -> None: ...
     def write(self, x: Tensor) -> None: ...
     def add(self, delta: Tensor) -> None: ...
-
-
-class MixingSynchroniser(ParameterMixing, PeerServing, StalenessGating, UsesServers, Protocol):
-    """The protocols that a `Mixer` calls."""
 
 
 class Mixer:
@@ -64,7 +60,7 @@ class Mixer:
     def __init__(
         self,
         weights: FlatWeights,
-        sync: MixingSynchroniser,
+        sync: BaseSynchroniser,
         comm_context: CommContext,
         *,
         guard: AbstractContextManager[Any],
@@ -109,11 +105,11 @@ class Mixer:
     # --- called by the executor
 
     def pace(self, microbatch: int) -> None:
-        if self._sync.renews(microbatch):
+        if self._sync.needs_refresh(microbatch):
             started = self._now()
             self._carry_out(MixPoint.DRAIN)
-            if self._sync.renews(microbatch):  # otherwise the drained round was enough
-                self._run_inline(lambda x: self._sync.renew(x, self.step))
+            if self._sync.needs_refresh(microbatch):  # otherwise the drained round was enough
+                self._run_inline(lambda x: self._sync.refresh(x, self.step))
             self._comm_context.stats.add_time(waiting_s=self._now() - started)
 
     def before_last_backward(self) -> None:
@@ -152,7 +148,7 @@ class Mixer:
         """Wait until no round is running and all corrections are applied."""
         started = self._now()
         self._carry_out(MixPoint.DRAIN)
-        self._run_inline(lambda x: self._sync.wind_up(x, self.step, learning_rate=self._rate))
+        self._run_inline(lambda x: self._sync.flush(x, self.step, learning_rate=self._rate))
         self._comm_context.stats.add_time(waiting_s=self._now() - started)
 
     def close(self) -> None:

@@ -17,7 +17,6 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from time import perf_counter
-from typing import Protocol
 
 import torch
 import torch.distributed as dist
@@ -38,7 +37,7 @@ from pipeline.stage.weights import Slot, Weights
 from pipeline.sync.comm_ops import CommGenerator
 from pipeline.sync.hierarchical import HierarchicalSynchroniser
 from pipeline.sync.parameter_server.dist_sync import DistSync
-from pipeline.sync.protocol import GradientCombining, HasState, Part, Synchroniser, UsesServers
+from pipeline.sync.protocol import BaseSynchroniser, Part
 
 DEFAULT_BUCKET_BYTES = 4 << 20
 
@@ -202,11 +201,7 @@ def _make_bucket(indices: list[int], slots: Sequence[Slot], *, flags: int) -> _B
     return _Bucket(BucketSpec(size + flags, slots[indices[0]].dtype), indices, offsets)
 
 
-class ReducingSynchroniser(GradientCombining, HasState, UsesServers, Protocol):
-    """The protocols that a reducer calls."""
-
-
-def averages_gradients(sync: Synchroniser) -> bool:
+def averages_gradients(sync: BaseSynchroniser) -> bool:
     """Return whether every update uses the mean of the replicas' gradients, compressed or not; a majority vote does
     not.
     """
@@ -214,18 +209,18 @@ def averages_gradients(sync: Synchroniser) -> bool:
 
 
 class SynchroniserReducer:
-    """Combines the gradients of an update by running `Synchroniser.combine`.
+    """Combines the gradients of an update by running `BaseSynchroniser.combine`.
 
         last stage    L0: join a group, average the normalisers ── F0 B0 ── combine in the same group ── U0
         other stages      F0 B0 ── join a group, combine ── U0
 
-    Gradients are laid out like the weights in `vector`. A synchroniser that `joins` its group itself, after pushing its
+    Gradients are laid out like the weights in `vector`. A synchroniser that requests its own group, after pushing its
     gradients to the servers, averages the normalisers in a separate group.
 
     Args:
         mixer: counts the updates.
         early: builds the object that sends gradients during the backward.
-        background_runner: receives the rest of the result during the next forward (`Synchroniser.gives_early`).
+        background_runner: receives the rest of the result during the next forward (`BaseSynchroniser.overlaps_pull`).
         now: the clock for the statistics.
         find_unused_parameters: leave None as the gradient of parameters that no replica used, instead of zeros.
         uneven: whether batches of equal size may have different normalisers (`Criterion.uneven`).
@@ -237,7 +232,7 @@ class SynchroniserReducer:
         self,
         weights: Weights,
         vector: StageVector,
-        sync: ReducingSynchroniser,
+        sync: BaseSynchroniser,
         comm_context: CommContext,
         mixer: WeightMixer,
         early: EarlyGradientsFactory | None = None,
@@ -282,7 +277,7 @@ class SynchroniserReducer:
             return self._share_in_team(counts)
         if not (self._uneven or self._ends_epoch(self._step) or any(self._comm_context.groups.generations.values())):
             return counts
-        if self._uneven and not self._sync.joins:
+        if self._uneven and not self._sync.requests_own_group:
             group = self._group = self._join()
         else:
             group = self._join_for_counts()
@@ -317,7 +312,7 @@ class SynchroniserReducer:
     def finish(self, decay_only: Collection[str] = ()) -> None:
         """Leave the combined gradients in `weights.gradients`. Those in `decay_only` hold only weight decay here."""
         group, self._group = self._group, None
-        if self._sync.joins:
+        if self._sync.requests_own_group:
             group = None  # it joins a group itself, after its push
         elif group is None:
             group = self._join()

@@ -163,7 +163,7 @@ class CommContext:
     local_servers: LocalServers | None = None
 
     @property
-    def standing(self) -> ReplicaContext:
+    def replica_context(self) -> ReplicaContext:
         live = self.groups.live
         if self.pipeline not in live:
             live = tuple(sorted((*live, self.pipeline)))
@@ -188,7 +188,7 @@ class CommContext:
                 self._check_live()
                 return carrier.average(x, group.members, group.round, part=part, generations=group.generations)
             case Locate():
-                return self.standing
+                return self.replica_context
             case Join(step):
                 return self.record_group(self.groups.ready(step))
             case ReadClock(at_least):
@@ -266,7 +266,7 @@ def drive_generator(
     """Run a communication generator to its end and return its result, or None if a fault has aborted it.
 
     Args:
-        arriving: receives the vector from the servers piece by piece (`Synchroniser.gives_early`).
+        arriving: receives the vector from the servers piece by piece (`BaseSynchroniser.overlaps_pull`).
     """
     reply: Callable[[], Request] = lambda: next(generator)  # noqa: E731
     while True:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from pipeline.sync.comm_ops import Average, CommGenerator, Exchange, Request
-from pipeline.sync.protocol import HasState, Part
+from pipeline.sync.protocol import BaseSynchroniser, Part
 
 T = TypeVar("T")
 
@@ -78,13 +78,13 @@ class UnusedParameters:
             self._unused.intersection_update(answer[-1].tolist())
         return {peer: answer[:-1] for peer, answer in answers.items()}
 
-    def save_state(self, sync: HasState) -> None:
+    def save_state(self, sync: BaseSynchroniser) -> None:
         """Copy the synchroniser's state of the unused parameters (momenta, residuals) before the update."""
         if self._unused:
             state = sync.state()
             self._saved = {(key, part): _slice_of(state[key], part).clone() for key in state for part in self.parts}
 
-    def restore_state(self, sync: HasState) -> None:
+    def restore_state(self, sync: BaseSynchroniser) -> None:
         """Restore that state for the parameters that no replica used, so that `sync` skips them like the optimiser."""
         if not self._unused:
             return

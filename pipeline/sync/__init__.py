@@ -12,21 +12,20 @@ from pipeline.sync.registry import SYNCHRONISERS
 if TYPE_CHECKING:
     from pipeline.sync.config import SyncConfig
     from pipeline.sync.factory import OUTER_RULES
-    from pipeline.sync.protocol import FullSynchroniser, Synchroniser
+    from pipeline.sync.protocol import BaseSynchroniser
 
-__all__ = ["OUTER_RULES", "SYNCHRONISERS", "FullSynchroniser", "SyncConfig", "Synchroniser", "make_synchroniser"]
+__all__ = ["OUTER_RULES", "SYNCHRONISERS", "BaseSynchroniser", "SyncConfig", "make_synchroniser"]
 __getattr__ = exports(
     __name__,
     {
         "OUTER_RULES": "pipeline.sync.factory",
         "SyncConfig": "pipeline.sync.config",
-        "FullSynchroniser": "pipeline.sync.protocol",
-        "Synchroniser": "pipeline.sync.protocol",
+        "BaseSynchroniser": "pipeline.sync.protocol",
     },
 )
 
 
-def make_synchroniser(settings: SyncConfig) -> FullSynchroniser:
+def make_synchroniser(settings: SyncConfig) -> BaseSynchroniser:
     """Build the configured synchroniser for one stage, from the registry or from a `FILE.py:NAME` plug-in.
 
     Raises:
@@ -41,7 +40,7 @@ def make_synchroniser(settings: SyncConfig) -> FullSynchroniser:
     return make_hierarchical(sync, settings.team, name=settings.synchroniser)
 
 
-def _build(name: str, settings: SyncConfig) -> FullSynchroniser:
+def _build(name: str, settings: SyncConfig) -> BaseSynchroniser:
     if is_plugin(name):
         from pipeline.sync.plugin import complete_plugin
 
@@ -60,5 +59,5 @@ def _build(name: str, settings: SyncConfig) -> FullSynchroniser:
         from pipeline.sync.bucketing import BucketedSynchroniser
 
         sync = BucketedSynchroniser(sync, settings.compress_together)
-    built: FullSynchroniser = sync
+    built: BaseSynchroniser = sync
     return built

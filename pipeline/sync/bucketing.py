@@ -15,17 +15,18 @@ from torch import Tensor
 
 from pipeline.sync.comm_ops import ReplicaContext
 from pipeline.sync.compression.per_parameter import buckets
-from pipeline.sync.protocol import Part, Synchroniser
+from pipeline.sync.old_names import OldNames
+from pipeline.sync.protocol import BaseSynchroniser, Part
 
 
-class BucketedSynchroniser:
+class BucketedSynchroniser(OldNames):
     """Proxy of `sync` that merges adjacent parameters into buckets of at least `least` elements."""
 
-    def __init__(self, sync: Synchroniser, least: int) -> None:
+    def __init__(self, sync: BaseSynchroniser, least: int) -> None:
         self._sync, self._least = sync, least
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sync, name)
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
-        self._sync.begin(x, buckets(parts, least=self._least), standing)
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
+        self._sync.begin(x, buckets(parts, least=self._least), context)

@@ -66,7 +66,7 @@ class Broadcast(NamedTuple):
 class Exchange(NamedTuple):
     """Request to send each peer its payload and receive theirs.
 
-    Without a `number`, the peers serve the stream (`PeerServing`): each replies at once, whatever it is doing, or
+    Without a `number`, the peers serve the stream (with `answer`): each replies at once, whatever it is doing, or
     declines with None. With a `number`, the peers make the same request under that number; a stream's numbers must
     ascend. Within a group, pass its round as the number, and its `generations`.
     """

@@ -20,7 +20,7 @@ from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.dist_async import SQUARES, DistAsync
 from pipeline.sync.parameter_server.dist_sync import DistSync
 from pipeline.sync.parameter_server.hetpipe import HetPipe
-from pipeline.sync.protocol import Synchroniser
+from pipeline.sync.protocol import BaseSynchroniser
 from pipeline.sync.registry import momentum_order, resolve_local_steps
 
 REFERENCE_WAVE = 10  # SDPipe's number of updates between two pulls
@@ -40,19 +40,19 @@ OPTIMIZER_KEYS: Mapping[str, tuple[str, ...]] = MappingProxyType(  # per-weight 
 )
 
 
-def allreduce(settings: SyncConfig) -> Synchroniser:
+def allreduce(settings: SyncConfig) -> BaseSynchroniser:
     return AllReduce()
 
 
-def partial_reduce(settings: AveragingConfig) -> Synchroniser:
+def partial_reduce(settings: AveragingConfig) -> BaseSynchroniser:
     return PartialReduce(timing="background" if settings.overlap_sync else "blocking")
 
 
-def adpsgd(settings: AveragingConfig) -> Synchroniser:
+def adpsgd(settings: AveragingConfig) -> BaseSynchroniser:
     return MatchedAdPsgd() if settings.adpsgd_matching == "sync" else AdPsgd(seed=settings.seed)
 
 
-def local_sgd(settings: AveragingConfig) -> Synchroniser:
+def local_sgd(settings: AveragingConfig) -> BaseSynchroniser:
     plan = LocalSteps(
         local_steps=resolve_local_steps("local_sgd", settings.local_steps),
         initial_steps=settings.initial_steps,
@@ -63,7 +63,7 @@ def local_sgd(settings: AveragingConfig) -> Synchroniser:
     return LocalSgd(plan, None if rule is None else OuterOptimiser(rule))
 
 
-def ef_sgd(settings: SyncConfig) -> Synchroniser:
+def ef_sgd(settings: SyncConfig) -> BaseSynchroniser:
     compressor = make_compressor(_compressor(settings) or "sign", settings)
     momentum = settings.momentum if momentum_before_compression(settings) else 0.0
     return EfSgd(
@@ -80,7 +80,7 @@ def momentum_before_compression(settings: SyncConfig) -> bool:
     return momentum_order(lambda field: getattr(settings, field)) == "before"
 
 
-def hetpipe(settings: SyncConfig) -> Synchroniser:
+def hetpipe(settings: SyncConfig) -> BaseSynchroniser:
     """Build HetPipe. `--wave reference` follows SDPipe: D is infinite for ResNets and 0 for BERT."""
     reference = settings.wave == "reference"
     default_staleness = (0.0 if settings.task == "bert" else inf) if reference else 1.0
@@ -96,11 +96,11 @@ def hetpipe(settings: SyncConfig) -> Synchroniser:
     )
 
 
-def dist_sync(settings: SyncConfig) -> Synchroniser:
+def dist_sync(settings: SyncConfig) -> BaseSynchroniser:
     return DistSync(_client(settings), batch_size=_gradient_scale(settings))
 
 
-def dist_async(settings: SyncConfig) -> Synchroniser:
+def dist_async(settings: SyncConfig) -> BaseSynchroniser:
     """Build the asynchronous parameter-server worker; the configured optimiser runs on the servers."""
     if settings.optimizer not in OPTIMIZER_KEYS:
         raise UserError(f"--optimizer {settings.optimizer} cannot run on parameter servers; choose --sync dist_sync")

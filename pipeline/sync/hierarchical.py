@@ -26,25 +26,27 @@ from torch import Tensor
 from pipeline.core.peers import Group
 from pipeline.errors import UserError
 from pipeline.sync.comm_ops import CommGenerator, Payload, exchange, locate
-from pipeline.sync.protocol import ActsOn, FullSynchroniser
+from pipeline.sync.old_names import OldNames
+from pipeline.sync.protocol import ActsOn, BaseSynchroniser
 
 
-class HierarchicalSynchroniser:
+class HierarchicalSynchroniser(OldNames):
     """Proxy that runs `sync` between teams of `size` replicas."""
 
-    def __init__(self, sync: FullSynchroniser, size: int) -> None:
+    def __init__(self, sync: BaseSynchroniser, size: int) -> None:
         self._sync, self._size = sync, size
         self.acts_on: frozenset[ActsOn] = sync.acts_on | {"gradients"}
-        self.joins = sync.joins or "gradients" not in sync.acts_on  # mates know each other without a coordinator
+        # Mates know each other without a coordinator.
+        self.requests_own_group = sync.requests_own_group or "gradients" not in sync.acts_on
         self._membership: object = None  # members and generations of the last group
         self._exchange_counts: dict[tuple[int, str], int] = {}  # (team generation, stream) -> exchanges so far
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sync, name)
 
-    def says(self, stages: int, pipelines: int) -> str:
+    def describe(self, stages: int, pipelines: int) -> str:
         teams = pipelines // self._size
-        description = self._sync.says(stages, teams)
+        description = self._sync.describe(stages, teams)
         return f"{teams} teams of {self._size}" + (f", {description}" if description else "")
 
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
@@ -112,7 +114,7 @@ class HierarchicalSynchroniser:
         return {mine: payloads[mine], **{mate: payload for mate, payload in incoming.items() if payload is not None}}
 
 
-def make_hierarchical(sync: FullSynchroniser, size: int, *, name: str) -> FullSynchroniser:
+def make_hierarchical(sync: BaseSynchroniser, size: int, *, name: str) -> BaseSynchroniser:
     """Wrap `sync`, called `name` in messages, to run between teams of `size`.
 
     Raises:
@@ -120,9 +122,9 @@ def make_hierarchical(sync: FullSynchroniser, size: int, *, name: str) -> FullSy
     """
     if size == 1:
         return sync
-    if not sync.even or sync.partners != "all" or sync.uses_servers:
+    if not sync.equal_batches or sync.partners != "all" or sync.uses_servers:
         raise UserError(
             f"--team {size} with --sync {name}: teams need an algorithm in which all replicas step together, "
             "such as d_psgd"
         )
-    return cast(FullSynchroniser, HierarchicalSynchroniser(sync, size))
+    return cast(BaseSynchroniser, HierarchicalSynchroniser(sync, size))

@@ -1,21 +1,12 @@
-"""The synchroniser interface: a small core, optional protocols, and base classes that supply the defaults.
+"""The synchroniser interface: `BaseSynchroniser` documents every member and gives it a default.
 
 A synchroniser keeps the replicas of one stage consistent. It does no I/O itself: methods that communicate are
-generators of requests (`comm_ops.py`).
+generators of requests (`comm_ops.py`). Their place in a step (F forward, B backward, U update, J and W: request and
+await a group):
 
-    Synchroniser        with whom and when it communicates       every synchroniser
-    ParameterMixing     `mix` weights after the update           partial reduce, local SGD, gossip
-    GradientCombining   `combine` gradients before the update    all-reduce, PowerSGD, Signum
-    HasState            state for checkpoints and joiners        error feedback, outer optimisers
-    PeerServing         answers peers at any time                AD-PSGD
-    StalenessGating     may delay a forward                      HetPipe
-    UsesServers         talks to parameter servers               dist_sync, dist_async, HetPipe
-
-Their place in a step (F forward, B backward, U update, J and W: request and await a group):
-
-    gradients     F B  J R U            R: `combine`
-    parameters    F B  U W X            X: `mix`
-                C F B  U W X            C: `renew`
+    gradients     F B  J R U            R: `combine`     all-reduce, PowerSGD, Signum
+    parameters    F B  U W X            X: `mix`         partial reduce, local SGD, gossip
+                C F B  U W X            C: `refresh`     HetPipe
 
 A new algorithm subclasses one base class and overrides one method: `BaseSynchroniser.mix`,
 `GradientSynchroniser.combine`, or `decentralized.base.Gossip.gossip`. A `FILE.py:NAME` plug-in needs no base class
@@ -25,12 +16,13 @@ A new algorithm subclasses one base class and overrides one method: `BaseSynchro
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple
 
 from torch import Size, Tensor
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, Payload, ReplicaContext, average
+from pipeline.sync.old_names import OldNames
 from pipeline.sync.timing import Timing
 
 ActsOn = Literal["gradients", "parameters"]
@@ -61,40 +53,53 @@ class Slice(NamedTuple):
         return part.start < self.stop and self.start < part.start + part.shape.numel()
 
 
-class Synchroniser(Protocol):
-    """The core of every synchroniser: with whom and when the replicas of one stage communicate.
+class BaseSynchroniser(OldNames):
+    """Base class of all synchronisers. By default it is stateless, and its `mix` after each update changes nothing.
 
-    Attributes (of all protocols here) are read once, when the job is built.
+    Attributes are read once, when the job is built.
 
     Attributes:
-        acts_on: "gradients" (`GradientCombining`), "parameters" (`ParameterMixing`), or both.
+        acts_on: "gradients" (`combine` is called), "parameters" (`mix` is called), or both.
         partners: how the coordinator forms groups: "partial" (whoever is ready), "all", "matching" (pairs), or "none"
             (the synchroniser picks its own peers).
-        even: every pipeline processes the same number of batches; otherwise fast pipelines process more.
+        equal_batches: every pipeline processes the same number of batches; otherwise fast pipelines process more.
         timing: whether the next update waits for the communication (`timing.py`).
-        at_stops: at a sync point (epoch end, validation, checkpoint) replicas adopt the result of `settle`
+        every: updates between two calls of `mix`.
+        at_sync_point: at a sync point (epoch end, validation, checkpoint) replicas adopt the result of `final_average`
             ("average"), or only validate and save it and continue with their own weights ("keep").
+        requests_own_group: `combine` gets no group, and requests one itself if it needs one (`comm_ops.join`).
+        serves: the streams of `comm_ops.Exchange` that `answer` handles.
+        bounds_staleness: `needs_refresh` is called before every forward.
+        uses_servers: the job needs parameter servers.
+        server_side_optimizer: the servers run the optimiser. `mix` then finds the gradient in x, after the weights.
+        overlaps_push: `send_early` is called during the backward.
+        overlaps_pull: the result of `mix` or `combine` is the vector pulled from the servers, so the next forward may
+            start while it is still arriving.
     """
 
-    @property
-    def acts_on(self) -> frozenset[ActsOn]: ...
-    @property
-    def partners(self) -> Partners: ...
-    @property
-    def even(self) -> bool: ...
-    @property
-    def timing(self) -> Timing: ...
-    @property
-    def at_stops(self) -> Literal["average", "keep"]: ...
+    acts_on: frozenset[ActsOn] = frozenset({"parameters"})
+    partners: Partners = "partial"
+    equal_batches: bool = False
+    timing: Timing = "blocking"
+    every: int = 1
+    at_sync_point: Literal["average", "keep"] = "average"
+    requests_own_group: bool = False
+    serves: frozenset[str] = frozenset()
+    bounds_staleness: bool = False
+    uses_servers: bool = False
+    server_side_optimizer: bool = False
+    overlaps_push: bool = False
+    overlaps_pull: bool = False
 
-    def says(self, stages: int, pipelines: int) -> str:
+    def describe(self, stages: int, pipelines: int) -> str:
         """Check the configuration against the layout, and describe it for the start-up log ("" for nothing).
 
         Raises:
             UserError: the configuration does not work with this layout.
         """
+        return ""
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         """Initialise from this replica's weights x, (weights,), and the layout of the parameters in them.
 
         Gradients have the same layout. The vector given to `mix` may be longer: optimiser state and running statistics
@@ -106,23 +111,7 @@ class Synchroniser(Protocol):
 
     def scope(self, step: int) -> str | None:
         """Return whom to communicate with at update `step` (from 1): "" all replicas, "host" this host's, or None."""
-
-    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
-        """Return the consensus weights at a sync point, bit-identical on all live replicas; raises as `average`."""
-
-    def notes(self) -> Mapping[str, float]:
-        """Return extra values for the event log's record of each update."""
-
-
-class ParameterMixing(Synchroniser, Protocol):
-    """A synchroniser that changes the weights after an update.
-
-    Attributes:
-        every: updates between two calls of `mix`.
-    """
-
-    @property
-    def every(self) -> int: ...
+        return ""
 
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         """Return the weights to continue with after update `step`.
@@ -135,222 +124,93 @@ class ParameterMixing(Synchroniser, Protocol):
         Returns:
             A new tensor, or x itself if nothing changed (the replica was alone, or a member was lost).
         """
-
-    def adopted(self) -> None:
-        """Note that the result of the last `mix` or `renew` is now in the weights; overlap can delay this."""
-
-    def wind_up(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
-        """Flush pending communication after the last update before a sync point; returns weights as `mix` does."""
-
-
-class GradientCombining(Synchroniser, Protocol):
-    """A synchroniser that replaces the gradient before an update.
-
-    Attributes:
-        joins: `combine` gets no group, and requests one itself if it needs one (`comm_ops.join`).
-    """
-
-    @property
-    def joins(self) -> bool: ...
+        return x
+        yield
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         """Return the gradient for update `step`, given this replica's, (weights,); conventions as for `mix`."""
+        return gradient
+        yield
 
+    def adopted(self) -> None:
+        """Note that the result of the last `mix` or `refresh` is now in the weights; overlap can delay this."""
 
-class HasState(Protocol):
-    """State that a resumed run or a joining replica needs besides the weights.
+    def notes(self) -> Mapping[str, float]:
+        """Return extra values for the event log's record of each update."""
+        return {}
 
-    Attributes:
-        remembers: the keys that `state` may return, as NAME or NAME-NUMBER; each value is shaped like the weights.
-        differs: the keys whose values differ between replicas.
-    """
+    # Sync points
+
+    def flush(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
+        """Finish pending communication after the last update before a sync point; returns weights as `mix` does."""
+        return x
+        yield
+
+    def final_average(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
+        """Return the consensus weights at a sync point, bit-identical on all live replicas; raises as `average`."""
+        return average(group, x)
+
+    # State that a resumed run or a joining replica needs besides the weights
 
     @property
-    def remembers(self) -> frozenset[str]: ...
+    def state_keys(self) -> frozenset[str]:
+        """The keys that `state` may return, as NAME or NAME-NUMBER; each value is shaped like the weights."""
+        return frozenset()
+
     @property
-    def differs(self) -> frozenset[str]: ...
+    def per_replica_keys(self) -> frozenset[str]:
+        """The `state_keys` whose values differ between replicas."""
+        return self.state_keys & {ERROR}
 
     def state(self) -> dict[str, Tensor]:
         """Return the state tensors; they may be live tensors rather than copies."""
+        return {}
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         """Load the `state` of another replica or an earlier run; a missing key means its initial value."""
 
     def values(self) -> Mapping[str, Any]:
         """Return the remaining state as JSON values."""
+        return {}
 
     def load_values(self, values: Mapping[str, Any]) -> None:
         """Load `values`, after `load_state`. {} means that the state is no longer consistent with the peers'."""
 
-
-class PeerServing(Protocol):
-    """A synchroniser that answers peers' requests at any time, on a transport thread.
-
-    Attributes:
-        serves: the streams of `comm_ops.Exchange` that `answer` handles.
-    """
-
-    @property
-    def serves(self) -> frozenset[str]: ...
+    # Serving peers
 
     def answer(self, x: Tensor, payload: Payload, stream: str) -> tuple[Payload, Tensor]:
-        """Return the reply to a peer's payload, and the correction to add to this replica's weights x."""
+        """Return the reply to a peer's payload, and the correction to add to this replica's weights x.
 
+        It is called at any time, on a transport thread.
+        """
+        raise ValueError(f"{type(self).__name__} serves no stream {stream!r}")
 
-class StalenessGating(Protocol):
-    """A synchroniser that bounds staleness by refreshing the weights before a forward.
+    # Bounded staleness
 
-    Attributes:
-        paced: whether `renews` is called before every forward.
-    """
+    def needs_refresh(self, microbatch: int) -> bool:
+        """Return whether `refresh` must run before the forward of this micro-batch."""
+        return False
 
-    @property
-    def paced(self) -> bool: ...
-
-    def renews(self, microbatch: int) -> bool:
-        """Return whether `renew` must run before the forward of this micro-batch."""
-
-    def renew(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
+    def refresh(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
         """Return the weights for that forward, after `step` updates; conventions as for `mix`."""
+        return x
+        yield
 
-
-class UsesServers(Protocol):
-    """A synchroniser that pushes to and pulls from parameter servers.
-
-    Attributes:
-        uses_servers: whether the job needs servers.
-        slices: how the vector is sharded over them; empty before the first request.
-        updates_elsewhere: the servers run the optimiser. `mix` then finds the gradient in x, after the weights.
-        sends_early: `send_early` is called during the backward.
-        gives_early: the result of `mix` or `combine` is the vector pulled from the servers, so the next forward may
-            start while it is still arriving.
-    """
+    # Parameter servers
 
     @property
-    def uses_servers(self) -> bool: ...
-    @property
-    def slices(self) -> Sequence[Slice]: ...
-    @property
-    def updates_elsewhere(self) -> bool: ...
-    @property
-    def sends_early(self) -> bool: ...
-    @property
-    def gives_early(self) -> bool: ...
+    def slices(self) -> Sequence[Slice]:
+        """How the vector is sharded over the servers; empty before the first request."""
+        return ()
 
     def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> CommGenerator[None]:
         """Send gradient[start:], which is final although the backward is still running.
 
-        `combine` gets the whole gradient later. With `updates_elsewhere`, `mix` gets it, and `learning_rate` is set.
+        `combine` gets the whole gradient later. With `server_side_optimizer`, `mix` gets it, and `learning_rate` is
+        set.
         """
-
-
-class FullSynchroniser(
-    ParameterMixing, GradientCombining, HasState, PeerServing, StalenessGating, UsesServers, Protocol
-):
-    """All protocols together, with defaults for those an algorithm does not use; `make_synchroniser` returns this."""
-
-
-class StatefulSynchroniser(Synchroniser, HasState, Protocol):
-    """The core together with `HasState`."""
-
-
-def begin_anew(sync: StatefulSynchroniser, x: Tensor, parts: Sequence[Part], context: ReplicaContext) -> None:
-    """Call `sync.begin` with the weights x, (weights,), and preserve its state tensors across the call."""
-    state = {name: tensor.clone() for name, tensor in sync.state().items()}
-    sync.begin(x, parts, context)
-    if state:
-        sync.load_state(state)
-
-
-def pushes_early(sync: UsesServers, *, norm: bool) -> bool:
-    """Return whether gradients go to the servers' optimiser during the backward: not if their norm rescales them."""
-    return sync.updates_elsewhere and sync.sends_early and not norm
-
-
-class BaseSynchroniser:
-    """Default for every member of every protocol: stateless, and mixes parameters (as a no-op) after each update."""
-
-    acts_on: frozenset[ActsOn] = frozenset({"parameters"})
-    partners: Partners = "partial"
-    even: bool = False
-    timing: Timing = "blocking"
-    every: int = 1
-    at_stops: Literal["average", "keep"] = "average"
-    serves: frozenset[str] = frozenset()
-    paced: bool = False
-    joins: bool = False
-    sends_early: bool = False
-    gives_early: bool = False
-    updates_elsewhere: bool = False
-    uses_servers: bool = False
-
-    @property
-    def slices(self) -> Sequence[Slice]:
-        return ()
-
-    @property
-    def remembers(self) -> frozenset[str]:
-        return frozenset()
-
-    @property
-    def differs(self) -> frozenset[str]:
-        return self.remembers & {ERROR}
-
-    def says(self, stages: int, pipelines: int) -> str:
-        return ""
-
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
-        return None
-
-    def scope(self, step: int) -> str | None:
-        return ""
-
-    def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
-        return x
-        yield
-
-    def renews(self, microbatch: int) -> bool:
-        return False
-
-    def adopted(self) -> None:
-        return None
-
-    def notes(self) -> Mapping[str, float]:
-        return {}
-
-    def renew(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
-        return x
-        yield
-
-    def wind_up(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
-        return x
-        yield
-
-    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
-        return average(group, x)
-
-    def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> CommGenerator[None]:
         return None
         yield
-
-    def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
-        return gradient
-        yield
-
-    def answer(self, x: Tensor, payload: Payload, stream: str) -> tuple[Payload, Tensor]:
-        raise ValueError(f"{type(self).__name__} serves no stream {stream!r}")
-
-    def state(self) -> dict[str, Tensor]:
-        return {}
-
-    def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        return None
-
-    def values(self) -> Mapping[str, Any]:
-        return {}
-
-    def load_values(self, values: Mapping[str, Any]) -> None:
-        return None
 
 
 class GradientSynchroniser(BaseSynchroniser):
@@ -358,4 +218,17 @@ class GradientSynchroniser(BaseSynchroniser):
 
     acts_on: frozenset[ActsOn] = frozenset({"gradients"})
     partners: Partners = "all"
-    even: bool = True
+    equal_batches: bool = True
+
+
+def begin_anew(sync: BaseSynchroniser, x: Tensor, parts: Sequence[Part], context: ReplicaContext) -> None:
+    """Call `sync.begin` with the weights x, (weights,), and preserve its state tensors across the call."""
+    state = {name: tensor.clone() for name, tensor in sync.state().items()}
+    sync.begin(x, parts, context)
+    if state:
+        sync.load_state(state)
+
+
+def pushes_early(sync: BaseSynchroniser, *, norm: bool) -> bool:
+    """Return whether gradients go to the servers' optimiser during the backward: not if their norm rescales them."""
+    return sync.server_side_optimizer and sync.overlaps_push and not norm

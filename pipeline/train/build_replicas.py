@@ -37,7 +37,7 @@ from pipeline.replicas.static import StaticReplicas
 from pipeline.replicas.sync_driver import CommContext
 from pipeline.stage.executor import NoReducer, Reducer, WeightMixer
 from pipeline.stage.stage import Stage
-from pipeline.sync import FullSynchroniser, make_synchroniser
+from pipeline.sync import BaseSynchroniser, make_synchroniser
 from pipeline.sync.config import AveragingConfig
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.sync.parameter_server.dist_async import DistAsync
@@ -66,7 +66,8 @@ def plan_segments(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[
     dispatched = isinstance(collectives, ElasticCollectives)
     per_index = plan.settings.team if dispatched else pipelines  # pipelines that share one global batch index
     sync = make_synchroniser(plan.settings)
-    interleaved = dispatched and sync.even and averages_gradients(sync)  # all take part in the last update of an epoch
+    # If interleaved, all pipelines take part in the last update of an epoch.
+    interleaved = dispatched and sync.equal_batches and averages_gradients(sync)
     shards = pipelines if interleaved else per_index
     sampler = make_sampler(
         plan.settings,
@@ -170,7 +171,7 @@ def _elastic(
             tell=on_distance,
         ),
         begin=lambda: begin_anew(
-            sync, vector.flat_weights().clone(), vector.parts, elastic_group.comm_context.standing
+            sync, vector.flat_weights().clone(), vector.parts, elastic_group.comm_context.replica_context
         ),
         on_rejoin=on_rejoin,
         timeout_s=world.timeout_s,
@@ -195,10 +196,10 @@ def _make_health(
     return ReplicaHealth(collectives.elastic_group.client, weights=vector.weights, name=name)
 
 
-def _make_vector(settings: AveragingConfig, sync: FullSynchroniser, stage: Stage) -> StageVector:
+def _make_vector(settings: AveragingConfig, sync: BaseSynchroniser, stage: Stage) -> StageVector:
     vector = StageVector(
         stage,
-        gradients=sync.updates_elsewhere,
+        gradients=sync.server_side_optimizer,
         state=settings.sync_momentum == "average",
         buffers=settings.sync_buffers,
     )
@@ -209,7 +210,7 @@ def _make_vector(settings: AveragingConfig, sync: FullSynchroniser, stage: Stage
 
 def _make_reducer(
     plan: RunPlan,
-    sync: FullSynchroniser,
+    sync: BaseSynchroniser,
     stage: Stage,
     vector: StageVector,
     collectives: ElasticCollectives,
@@ -236,7 +237,7 @@ def _make_reducer(
     )
     if momentum_before_compression(plan.settings):
         return cast(Reducer, DecayFirstReducer(make(), stage, weight_decay=plan.settings.weight_decay))
-    if not sync.sends_early:
+    if not sync.overlaps_push:
         return make()
     background = ThreadRunner("exchanging gradients", longest_s=longest_s)
     early = _early_gradients(stage, vector, background)
@@ -244,7 +245,7 @@ def _make_reducer(
     return make(early, background_runner)
 
 
-def _comm_context(collectives: ElasticCollectives, sync: FullSynchroniser, name: str) -> CommContext:
+def _comm_context(collectives: ElasticCollectives, sync: BaseSynchroniser, name: str) -> CommContext:
     """Return the context for the rounds of the reducer or the mixer, which may run at the same time."""
     carrier = None if sync.uses_servers else collectives.shared_memory_carrier(name)
     return replace(collectives.elastic_group.comm_context, carrier=carrier)
@@ -256,15 +257,15 @@ def _early_gradients(stage: Stage, vector: StageVector, background: BackgroundRu
     )
 
 
-def _updates_incrementally(stage: Stage, sync: FullSynchroniser) -> bool:
+def _updates_incrementally(stage: Stage, sync: BaseSynchroniser) -> bool:
     """Return whether parameters can be updated one by one, as the synchroniser's result arrives."""
     known = stage.optimizer_keys is not None  # such optimisers treat each parameter separately
-    return sync.gives_early and known and len(stage.weights.newest.flats) == 1
+    return sync.overlaps_pull and known and len(stage.weights.newest.flats) == 1
 
 
 def _make_mixer(
     plan: RunPlan,
-    sync: FullSynchroniser,
+    sync: BaseSynchroniser,
     stage: Stage,
     vector: StageVector,
     collectives: ElasticCollectives,
@@ -302,7 +303,7 @@ def _make_mixer(
     )
 
 
-def _momentum_policy(settings: AveragingConfig, sync: FullSynchroniser, stage: Stage) -> MomentumPolicy:
+def _momentum_policy(settings: AveragingConfig, sync: BaseSynchroniser, stage: Stage) -> MomentumPolicy:
     if settings.sync_momentum not in ("reset", "quasi-global"):
         return KeepMomentum()
     if sync.timing == "background" or (sync.every > 1 and settings.sync_momentum == "quasi-global"):

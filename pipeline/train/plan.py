@@ -284,7 +284,7 @@ def check_data_partition(settings: Settings, task: Task, *, elastic: bool) -> No
     """Raise `UserError` if each pipeline has its own data, but the synchroniser lets fast ones take over batches."""
     partitioned = "" if settings.partition_data == "random" else f"--partition-data {settings.partition_data}"
     partitioned = partitioned if task.order is None else f"--dataset {settings.dataset}"
-    if partitioned and elastic and not make_synchroniser(settings).even:
+    if partitioned and elastic and not make_synchroniser(settings).equal_batches:
         raise UserError(
             f"{partitioned} with --sync {settings.synchroniser}: fast pipelines would train on the data of others; "
             "choose a synchroniser in which all train equally many batches, such as d_psgd"
@@ -345,7 +345,7 @@ def _pipeline_spec(
         replicas=pipelines if "gradients" in acts_on else 1,
         mixing=sync.every if "parameters" in acts_on else 0,
         first_come=sync.partners == "partial" or mixes_on_device(settings.replica_transport, sync),
-        paced=elastic and sync.paced,
+        paced=elastic and sync.bounds_staleness,
         norm=norm,
         lagged_norm=norm and settings.lags_norm(len(counts) // settings.num_stages_per_worker),
         ties=links_of(ties),

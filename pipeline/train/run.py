@@ -334,10 +334,12 @@ def describe_run(plan: RunPlan, world: World) -> str:
         first, *more = (
             tie.owner_name for tie in plan.ties if (tie.owner, tie.borrower) == (owner, borrower) and not tie.frozen
         )
-        parts.append(f"{first}{f' and {len(more)} more' if more else ''} of {unit} {owner} lent to {unit} {borrower}")
+        parts.append(
+            f"{first}{f' and {len(more)} more' if more else ''} of {unit} {owner} shared with {unit} {borrower}"
+        )
     if world.device.type == "cpu" and "nccl" in (plan.settings.kvstore or ""):
         parts.append(f"--kvstore {plan.settings.kvstore} on a CPU: gradients are averaged without NCCL")
-    sync_description = make_synchroniser(plan.settings).says(shape.workers, world.num_pipelines)
+    sync_description = make_synchroniser(plan.settings).describe(shape.workers, world.num_pipelines)
     if sync_description:
         parts.append(sync_description)
     if plan.settings.scale_lr != "none":
@@ -379,7 +381,7 @@ def write_summary(trainer: Trainer) -> str:
         if gathered is not None and trainer.was_already_complete:
             updates = trainer.step_schedule.made
             logger.info(
-                f"this run was over before, after {updates} updates: nothing was trained, {out} is left as it was"
+                f"the run had already finished, after {updates} updates: nothing was trained, and {out} is unchanged"
             )
         elif gathered is not None:
             try:

@@ -35,7 +35,7 @@ from pipeline.stage.optim.state import allocate_state, state_keys
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import Home
 from pipeline.stage.weights import parameter_refs
-from pipeline.sync.protocol import HasState
+from pipeline.sync.protocol import BaseSynchroniser
 from pipeline.train.lr.plateau import Plateau
 
 logger = get_logger(__name__)
@@ -352,9 +352,9 @@ class SynchroniserState:
 
     name, shared = "synchroniser", True
 
-    def __init__(self, sync: HasState, vector: StageVector) -> None:
+    def __init__(self, sync: BaseSynchroniser, vector: StageVector) -> None:
         self._sync, self._vector = sync, vector
-        self.kinds = frozenset(f"sync.{key}" for key in sync.remembers)
+        self.kinds = frozenset(f"sync.{key}" for key in sync.state_keys)
 
     def tensors(self) -> dict[str, Tensor]:
         return {

@@ -200,7 +200,7 @@ class SteppedTrainer(Trainer):
             return self.plan_pass(data)
         steps_left = max(0, (self.settings.max_steps or ENDLESS) - self.steps)
         stop = min(end, first + steps_left * segments.pipelines)
-        even = make_synchroniser(self.settings).even
+        even = make_synchroniser(self.settings).equal_batches
         return PassPlan(sampler=sampler, first=first, stop=stop, end=end, per_step=segments.pipelines, even=even)
 
     def begin_pass(self, planned: PassPlan) -> BatchAssignment:

@@ -48,7 +48,7 @@ def check_synchroniser(settings: Settings, user: UserOptimizer | None) -> None:
             f"{sync} cannot use {name}: it applies SGD's momentum itself, before compression; choose --sync ef_sgd "
             "without --momentum-order, or the built-in --optimizer sgd"
         )
-    if settings.synchroniser == "dist_async" or make_synchroniser(settings).updates_elsewhere:
+    if settings.synchroniser == "dist_async" or make_synchroniser(settings).server_side_optimizer:
         raise UserError(
             f"{sync} cannot use {name}: its parameter servers make the updates; choose --sync dist_sync, or a "
             "built-in --optimizer"

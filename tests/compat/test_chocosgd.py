@@ -227,7 +227,7 @@ def test_optimizers_and_comm_ops_map_to_synchronisers_and_compressors(
     made = settings(f"--n_mpi_process 9 {line}")
     assert (made.sync, made.compressor) == (sync, compressor)
     if "unbiased" not in (compressor or ""):
-        make_synchroniser(made).says(1, 9)  # raises where they do not go together
+        make_synchroniser(made).describe(1, 9)  # raises where they do not go together
 
 
 def test_default_momentum_and_stepsize_depend_on_the_optimizer() -> None:

@@ -16,7 +16,7 @@ import torch
 from numpy.typing import NDArray
 
 from pipeline.settings import Settings
-from pipeline.sync import Synchroniser, make_synchroniser
+from pipeline.sync import BaseSynchroniser, make_synchroniser
 from tests.helpers.sync_harness import Replicas
 
 Rows = NDArray[np.float64]  # (replicas, weights)
@@ -78,7 +78,7 @@ COMPRESSORS: dict[str, Compressing] = {"none": identity, "sign": scaled_sign, "t
 class Trained:
     """The synchronisers under test and the replicas that they train on the problem."""
 
-    syncs: Sequence[Synchroniser]
+    syncs: Sequence[BaseSynchroniser]
     replicas: Replicas
 
     @property

@@ -18,7 +18,7 @@ from torch import Tensor
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw, shuffled
 from pipeline.errors import GroupBroken
-from pipeline.sync import Synchroniser
+from pipeline.sync import BaseSynchroniser
 from pipeline.sync.comm_ops import Average, Broadcast, CommGenerator, Exchange, Locate, ReplicaContext, Request
 
 Grouping = Callable[[Sequence[int], int], "list[tuple[int, ...]]"]
@@ -64,7 +64,7 @@ class Replicas:
         self._given = dict(self.models)
         self.rounds: list[tuple[str, tuple[int, ...]]] = []  # (scope, members) of every group, in order
 
-    def mix(self, syncs: Synchroniser | Sequence[Synchroniser], step: int, rate: float = 0.1) -> None:
+    def mix(self, syncs: BaseSynchroniser | Sequence[BaseSynchroniser], step: int, rate: float = 0.1) -> None:
         """Mix all replicas' weights. Where they changed meanwhile, the result is applied as a correction."""
         self._given = dict(self.models)
         self._syncs = dict(enumerate(syncs)) if isinstance(syncs, Sequence) else dict.fromkeys(self.models, syncs)
@@ -78,7 +78,7 @@ class Replicas:
         }
         self._drive(generators, self._adopt)
 
-    def combine(self, syncs: Sequence[Synchroniser], gradients: Sequence[Tensor], step: int) -> list[Tensor]:
+    def combine(self, syncs: Sequence[BaseSynchroniser], gradients: Sequence[Tensor], step: int) -> list[Tensor]:
         """Return each replica's combined gradient, with all replicas in one group."""
         (group,) = self._form(dict.fromkeys(self.models, ""), step)
         generators = {p: syncs[p].combine(gradient, step, group) for p, gradient in enumerate(gradients)}
@@ -86,11 +86,11 @@ class Replicas:
         self._drive(generators, combined.__setitem__)
         return [combined[pipeline] for pipeline in self.models]
 
-    def settle(self, syncs: Sequence[Synchroniser]) -> list[Tensor]:
+    def settle(self, syncs: Sequence[BaseSynchroniser]) -> list[Tensor]:
         """Return the weights that each replica would adopt at a sync point, with all replicas in one group."""
         (group,) = self._form(dict.fromkeys(self.models, ""), 0)
         settled: dict[int, Tensor] = {}
-        self._drive({p: syncs[p].settle(x, group) for p, x in self.models.items()}, settled.__setitem__)
+        self._drive({p: syncs[p].final_average(x, group) for p, x in self.models.items()}, settled.__setitem__)
         return [settled[pipeline] for pipeline in self.models]
 
     def _drive(self, generators: Mapping[int, CommGenerator[Tensor]], end: Callable[[int, Tensor], None]) -> None:

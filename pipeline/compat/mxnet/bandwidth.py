@@ -107,13 +107,13 @@ class SyncStore:
         parts = [
             Part(str(place), shape, start) for place, (shape, start) in enumerate(zip(shapes, starts, strict=False))
         ]
-        self._sync.begin(self._weights, parts, self._comm_context.standing)
+        self._sync.begin(self._weights, parts, self._comm_context.replica_context)
         others.barrier()  # after this, every process knows the addresses of all others
         others.elastic_group.p2p.connect()
 
     def exchange(self, arrays: Arrays) -> Arrays:
         self._step += 1
-        scope = None if self._sync.joins else self._sync.scope(self._step)
+        scope = None if self._sync.requests_own_group else self._sync.scope(self._step)
         group = (
             None
             if scope is None

@@ -67,7 +67,7 @@ class JobRun:
                 "stages": job.stages,
                 "pipelines": job.pipelines,
                 "policy": "partial" if sync.partners == "none" else sync.partners,
-                "even": sync.even,
+                "even": sync.equal_batches,
                 "team": job.team,
                 "seed": job.seed,
                 "wait": "adaptive" if sync.timing == "blocking" else "hidden",

@@ -16,7 +16,7 @@ from pipeline.core.peers import Group
 from pipeline.replicas.mixers import FlatWeights, Mixer
 from pipeline.replicas.sync_driver import CommContext, Groups
 from pipeline.simulation.events.transport import Pipe, PipeEnd
-from pipeline.sync.protocol import FullSynchroniser
+from pipeline.sync.protocol import BaseSynchroniser
 from pipeline.transport.protocol import HOST_CHANNELS, Tensors
 
 
@@ -105,7 +105,7 @@ class CheckedMixer(Mixer):
     def __init__(
         self,
         weights: FlatWeights,
-        sync: FullSynchroniser,
+        sync: BaseSynchroniser,
         comm_context: CommContext,
         *,
         transport: OrderedPipeEnd,

@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.events.fake_weights import FakeWeights
-from pipeline.sync.protocol import FullSynchroniser
+from pipeline.sync.protocol import BaseSynchroniser
 
 COORDINATOR = -1  # in place of a fault's pipeline
 
@@ -42,7 +42,7 @@ class VirtualJob:
         replica_transport: "tcp" or "nccl".
     """
 
-    sync: Callable[[], FullSynchroniser]
+    sync: Callable[[], BaseSynchroniser]
     stages: int = 1
     stages_per_worker: int = 1
     pipelines: int = 2

@@ -51,7 +51,7 @@ from pipeline.simulation.events.parameter_server import VirtualServers
 from pipeline.simulation.events.spec import Fault, VirtualJob
 from pipeline.simulation.events.transport import Pipe, PipeEnd
 from pipeline.stage.executor import Executor, Hooks, NoReducer, look_ahead_for
-from pipeline.sync.protocol import FullSynchroniser, begin_anew, pushes_early
+from pipeline.sync.protocol import BaseSynchroniser, begin_anew, pushes_early
 
 WATCHDOG_TIMEOUTS = 2  # as in `pipeline.train.watchdog`
 
@@ -253,7 +253,7 @@ class VirtualWorker:
                 self.client.gather, self.numbers.read, every=0, stages=job.stages, tell=lambda *_: None
             ),
             begin=lambda: begin_anew(
-                sync, self.numbers.read()[: self.numbers.count], self.numbers.parts, comm_context.standing
+                sync, self.numbers.read()[: self.numbers.count], self.numbers.parts, comm_context.replica_context
             ),
             on_rejoin=lambda: None,
             timeout_s=job.timeout_s,
@@ -266,11 +266,11 @@ class VirtualWorker:
             replicas=job.pipelines if "gradients" in sync.acts_on else 1,
             mixing=sync.every if "parameters" in sync.acts_on else 0,
             first_come=sync.partners == "partial" or mixes_on_device(job.replica_transport, sync),
-            paced=sync.paced,
+            paced=sync.bounds_staleness,
         )
         self._make_executor(shape)
 
-    def _make_sync(self) -> FullSynchroniser:
+    def _make_sync(self) -> BaseSynchroniser:
         return self.job.sync()
 
     def _make_mixer(self) -> Mixer:
@@ -311,7 +311,7 @@ class VirtualWorker:
         )
 
     def _make_early(self) -> Any:
-        if not self.sync.sends_early:
+        if not self.sync.overlaps_push:
             return None
         return partial(VirtualEarlyGradients, self.numbers, VirtualBackgroundRunner(self.run.engine, self.machine))
 

@@ -169,7 +169,7 @@ class _StalenessRun:
         sync = self._make(server, length=waves.length, staleness=waves.staleness, mean=False, timing=timing)
         context = ReplicaContext(stage, pipeline, tuple(range(len(self._job.counts))), waves.stages)
         weights, step = _StageWeights(server.x, sync), 0
-        sync.begin(server.x, standing=context)
+        sync.begin(server.x, (), context)
         for op, microbatch, _ in _actions(waves.stages, stage, self._job.counts[pipeline]):
             if op.traits.receives:
                 while self._sent[op.traits.receives, pipeline, stage] <= microbatch:
@@ -177,10 +177,10 @@ class _StalenessRun:
             elif op.traits.sends:
                 self._sent[op.traits.sends, pipeline, stage + op.traits.hop] += 1
                 yield True
-            elif op is Op.PACE and sync.renews(microbatch):
+            elif op is Op.PACE and sync.needs_refresh(microbatch):
                 weights.adopt()
-                if sync.renews(microbatch):
-                    weights.become((yield from self._drive(sync.renew(weights.x, step), context)))
+                if sync.needs_refresh(microbatch):
+                    weights.become((yield from self._drive(sync.refresh(weights.x, step), context)))
                     weights.adopt()
             elif op is Op.FORWARD:
                 self._check_forward(weights.x, pipeline, microbatch)
@@ -195,7 +195,7 @@ class _StalenessRun:
                 if timing == "blocking":
                     weights.adopt()
         weights.adopt()
-        yield from self._drive(sync.wind_up(weights.x, step), context)
+        yield from self._drive(sync.flush(weights.x, step), context)
         self._clock.drained(pipeline, stage)
 
     def _drive(self, generator: CommGenerator[Tensor], context: ReplicaContext) -> Generator[bool, None, Tensor]:

@@ -63,13 +63,13 @@ from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.parameter_server.client import ParameterServerClient
 from pipeline.sync.parameter_server.dist_sync import DistSync
 from pipeline.sync.parameter_server.hetpipe import HetPipe
-from pipeline.sync.protocol import FullSynchroniser
+from pipeline.sync.protocol import BaseSynchroniser
 
 RERUN_EVERY = 10  # every tenth job is run a second time
 STUCK_TIMEOUT_S = 6.0  # --timeout of jobs with stuck pipelines
 SERVERS = 3  # in jobs with replicated shards
 LONGEST_S = 300.0  # virtual seconds; far more than any of these jobs needs
-SYNCS: Mapping[str, Callable[[], FullSynchroniser]] = {
+SYNCS: Mapping[str, Callable[[], BaseSynchroniser]] = {
     "preduce": PartialReduce,
     "preduce, overlapped": lambda: PartialReduce(timing="background"),
     "adpsgd": AdPsgd,
@@ -81,7 +81,7 @@ SYNCS: Mapping[str, Callable[[], FullSynchroniser]] = {
     "hetpipe, D = 0": lambda: HetPipe(ParameterServerClient(), staleness=0),
     "hetpipe, D = 4, overlapped": lambda: HetPipe(ParameterServerClient(), staleness=4, length=3, timing="background"),
 }
-GOSSIPS: Mapping[str, Callable[[], FullSynchroniser]] = {
+GOSSIPS: Mapping[str, Callable[[], BaseSynchroniser]] = {
     "d-psgd": lambda: DPsgd(read_topology("base-k")),
     "choco": lambda: Choco(read_topology("ring"), ScaledSign()),
     "dcd-psgd": lambda: DcdPsgd(read_topology("ring"), Uncompressed()),
@@ -91,7 +91,7 @@ GOSSIPS: Mapping[str, Callable[[], FullSynchroniser]] = {
     "beer": lambda: Motef(read_topology("ring"), Uncompressed(), follow=1.0),
     "osgp": lambda: Sgp(read_topology("exponential"), overlap=2),
 }
-GRADIENT_SYNCS: Mapping[str, Callable[[], FullSynchroniser]] = {
+GRADIENT_SYNCS: Mapping[str, Callable[[], BaseSynchroniser]] = {
     "ef-sgd": lambda: EfSgd(ScaledSign()),
     "signum": Signum,
     "powersgd": lambda: PowerSgd(LowRank(1)),
@@ -113,7 +113,7 @@ class NamedSync:
     name: str
     team: int
 
-    def __call__(self) -> FullSynchroniser:
+    def __call__(self) -> BaseSynchroniser:
         return make_hierarchical(ALL_SYNCS[self.name](), self.team, name=self.name)
 
 

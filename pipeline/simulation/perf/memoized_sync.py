@@ -13,7 +13,7 @@ from torch import Tensor
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import Average, CommGenerator, Exchange, Join, Locate, Request
-from pipeline.sync.protocol import FullSynchroniser
+from pipeline.sync.protocol import BaseSynchroniser
 
 
 class CollectiveKey(NamedTuple):
@@ -30,7 +30,7 @@ class MemoizedSynchroniser:
     `said` is shared by all workers: round -> the number of replies after which its generator ends.
     """
 
-    def __init__(self, sync: FullSynchroniser, stage: int, said: MutableMapping[CollectiveKey, int]) -> None:
+    def __init__(self, sync: BaseSynchroniser, stage: int, said: MutableMapping[CollectiveKey, int]) -> None:
         self._sync, self._stage, self._said = sync, stage, said
 
     def __getattr__(self, name: str) -> Any:

@@ -41,7 +41,7 @@ from pipeline.simulation.perf.program_cache import CachedProgram
 from pipeline.simulation.perf.transport import TimedPipe
 from pipeline.stage.buffers import make_buffers
 from pipeline.stage.executor import Executor, look_ahead_for
-from pipeline.sync.protocol import FullSynchroniser, Part
+from pipeline.sync.protocol import BaseSynchroniser, Part
 
 JITTER_PERIOD = 20  # the jitter averages to 1 over this many batches, so short runs are unbiased
 
@@ -197,7 +197,7 @@ class TimedWorker(VirtualWorker):
         super()._connect()
         self.elastic_group.stats = TimeOnlyStats()
 
-    def _make_sync(self) -> FullSynchroniser:
+    def _make_sync(self) -> BaseSynchroniser:
         sync = super()._make_sync()
         return MemoizedSynchroniser(sync, self.place.stage, self.run.said) if self.job.alike else sync
 

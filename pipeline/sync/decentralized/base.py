@@ -10,7 +10,7 @@ membership changes (a replica leaves, or rejoins in a new generation), W is rebu
     age      0      1      2      0      1
 
 Before a sync point, replicas with batches left may gossip without the others. Only they know this, and report it in
-`settle`. Neighbour state is saved in each replica's own checkpoint; if all restore theirs, there is no restart.
+`final_average`. Neighbour state is saved in each replica's own checkpoint; if all restore theirs, there is no restart.
 """
 
 from __future__ import annotations
@@ -124,13 +124,13 @@ class Gossip(BaseSynchroniser, ABC):
     Attributes:
         needs: the traits that the topology must have.
         paper: the algorithm's name in messages.
-        remembers: the keys of `known`.
+        state_keys: the keys of `known`.
     """
 
     partners: Partners = "all"
-    even: bool = True
-    at_stops: Literal["average", "keep"] = "keep"
-    remembers: frozenset[str] = frozenset()
+    equal_batches: bool = True
+    at_sync_point: Literal["average", "keep"] = "keep"
+    state_keys: frozenset[str] = frozenset()
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced"})
     paper: ClassVar[str]
 
@@ -166,7 +166,7 @@ class Gossip(BaseSynchroniser, ABC):
     def know(self, known: Mapping[str, Tensor]) -> None:
         """Load what `known` returned; compressors are seeded anew."""
 
-    def says(self, stages: int, pipelines: int) -> str:
+    def describe(self, stages: int, pipelines: int) -> str:
         if pipelines == 1:
             return ""
         matrices, name = self._topology.of(pipelines), self._topology.name
@@ -184,9 +184,9 @@ class Gossip(BaseSynchroniser, ABC):
     def scope(self, step: int) -> str | None:
         return "" if self._local.after(step) else None
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._count, self._parts = x.numel(), parts
-        self._pipeline = self._pipeline if standing is None else standing.pipeline
+        self._pipeline = self._pipeline if context is None else context.pipeline
 
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
@@ -207,7 +207,7 @@ class Gossip(BaseSynchroniser, ABC):
             return x
         return torch.cat(parts) if rest.numel() else parts[0]
 
-    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
+    def final_average(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         needs_restart = x.new_tensor([self._shrunk or not self._whole])
         mean = yield from average(group, torch.cat([x, needs_restart]))
         if mean[-1] > 0:
@@ -216,8 +216,8 @@ class Gossip(BaseSynchroniser, ABC):
         return mean[:-1]
 
     @property
-    def differs(self) -> frozenset[str]:
-        return self.remembers
+    def per_replica_keys(self) -> frozenset[str]:
+        return self.state_keys
 
     @property
     def _has_state(self) -> bool:
@@ -227,8 +227,8 @@ class Gossip(BaseSynchroniser, ABC):
         return dict(self.known()) if self._has_state else {}
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        if self.remembers <= tensors.keys():
-            self.know({name: tensors[name].clone() for name in self.remembers})
+        if self.state_keys <= tensors.keys():
+            self.know({name: tensors[name].clone() for name in self.state_keys})
 
     def values(self) -> Mapping[str, Any]:
         if not self._has_state:

@@ -50,8 +50,8 @@ class Choco(EstimatingGossip):
         self._auto_tune = stepsize == "auto"
         self._stepsize = default_stepsize(compressor) if stepsize in (None, "auto") else float(stepsize)
 
-    def says(self, stages: int, pipelines: int) -> str:
-        text = super().says(stages, pipelines)
+    def describe(self, stages: int, pipelines: int) -> str:
+        text = super().describe(stages, pipelines)
         stepsize = "to be found" if self._auto_tune else f"{self._stepsize:g}"
         return f"{text}, consensus step size {stepsize}" if text else ""
 

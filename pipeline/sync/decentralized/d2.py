@@ -35,7 +35,7 @@ class D2(Gossip):
 
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
     paper: ClassVar[str] = "D2"
-    remembers: frozenset[str] = frozenset({CORRECTION})
+    state_keys: frozenset[str] = frozenset({CORRECTION})
 
     def __init__(self, topology: Topology) -> None:
         super().__init__(topology)

@@ -46,10 +46,10 @@ class DeepSqueeze(Gossip):
         self._stepsize = cautious_stepsize(compressor) if stepsize is None else stepsize
         self._codec: ErrorFeedbackCodec | None = None
         self._error: Tensor | None = None  # e_i, until the codec exists
-        self.remembers = frozenset({ERROR}) if is_biased(compressor) else frozenset()
+        self.state_keys = frozenset({ERROR}) if is_biased(compressor) else frozenset()
 
-    def says(self, stages: int, pipelines: int) -> str:
-        text = super().says(stages, pipelines)
+    def describe(self, stages: int, pipelines: int) -> str:
+        text = super().describe(stages, pipelines)
         return f"{text}, consensus step size {self._stepsize:g}" if text else ""
 
     def known(self) -> Mapping[str, Tensor]:

@@ -37,7 +37,7 @@ class EcdPsgd(Gossip):
 
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
     paper: ClassVar[str] = "ECD-PSGD"
-    remembers: frozenset[str] = frozenset({BEFORE, HEARD})
+    state_keys: frozenset[str] = frozenset({BEFORE, HEARD})
 
     def __init__(self, topology: Topology, compressor: Compressor) -> None:
         super().__init__(topology)

@@ -49,10 +49,10 @@ class Motef(Gossip):
     """
 
     acts_on: frozenset[ActsOn] = frozenset({"gradients", "parameters"})
-    joins: bool = True  # `combine` needs no group
+    requests_own_group: bool = True  # `combine` needs no group
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
     paper: ClassVar[str] = "MoTEF"
-    remembers: frozenset[str] = frozenset({GRADIENT, COMMON, OWN, HEARD, OWN + V_SUFFIX, HEARD + V_SUFFIX})
+    state_keys: frozenset[str] = frozenset({GRADIENT, COMMON, OWN, HEARD, OWN + V_SUFFIX, HEARD + V_SUFFIX})
 
     def __init__(
         self,
@@ -70,13 +70,13 @@ class Motef(Gossip):
         self._m: Tensor | None = None  # (weights,), as v
         self._v: Tensor
 
-    def says(self, stages: int, pipelines: int) -> str:
-        text = super().says(stages, pipelines)
+    def describe(self, stages: int, pipelines: int) -> str:
+        text = super().describe(stages, pipelines)
         more = f", --momentum {self._afterwards:g} on top: 0 is the paper's" if self._afterwards else ""
         return f"{text}, consensus step size {self._stepsize:g}{more}" if text else ""
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
-        super().begin(x, parts, standing)
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
+        super().begin(x, parts, context)
         self._m = None
 
     def known(self) -> Mapping[str, Tensor]:

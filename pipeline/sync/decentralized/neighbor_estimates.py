@@ -86,7 +86,7 @@ class NeighbourEstimates:
 class EstimatingGossip(Gossip):
     """Base class of gossip algorithms that keep neighbour estimates of the weights."""
 
-    remembers: frozenset[str] = frozenset({OWN, HEARD})
+    state_keys: frozenset[str] = frozenset({OWN, HEARD})
 
     def __init__(self, topology: Topology, compressor: Compressor) -> None:
         super().__init__(topology)

@@ -43,7 +43,7 @@ class RelaySum(Gossip):
 
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "tree"})
     paper: ClassVar[str] = "RelaySGD"
-    remembers: frozenset[str] = frozenset({RELAYED})
+    state_keys: frozenset[str] = frozenset({RELAYED})
 
     def __init__(self, topology: Topology) -> None:
         super().__init__(topology)

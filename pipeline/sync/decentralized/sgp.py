@@ -49,7 +49,7 @@ class Sgp(Gossip):
 
     needs: ClassVar[frozenset[Trait]] = frozenset()
     paper: ClassVar[str] = "SGP"
-    remembers: frozenset[str] = frozenset({PUSHED})
+    state_keys: frozenset[str] = frozenset({PUSHED})
 
     def __init__(self, topology: Topology, *, overlap: int = 0) -> None:
         super().__init__(topology)
@@ -62,8 +62,8 @@ class Sgp(Gossip):
         self._w = 1.0
         self._z: Tensor | None = None  # (weights,), after the last round; None: w is 1 and x is z
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
-        super().begin(x, parts, standing)
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
+        super().begin(x, parts, context)
         self._weights, self._count = self._count, None  # the rest of x is pushed and de-biased too
 
     def notes(self) -> Mapping[str, float]:
@@ -91,9 +91,9 @@ class Sgp(Gossip):
         x[: self._weights].add_(z[: self._weights] - self._z, alpha=1 - self._w)
         return x
 
-    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
+    def final_average(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         """Return sum_i x_i / sum_i w_i."""
-        means = yield from super().settle(torch.cat([self._pushed(x), x.new_tensor([self._w])]), group)
+        means = yield from super().final_average(torch.cat([self._pushed(x), x.new_tensor([self._w])]), group)
         return means[:-1] / means[-1]
 
     def known(self) -> Mapping[str, Tensor]:

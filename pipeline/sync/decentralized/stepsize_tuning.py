@@ -23,7 +23,7 @@ from torch import Size, Tensor
 from pipeline.core.peers import Group
 from pipeline.core.topologies.matrices import Matrix
 from pipeline.sync.comm_ops import Average, Exchange, Locate, ReplicaContext, Request
-from pipeline.sync.protocol import ParameterMixing, Part
+from pipeline.sync.protocol import BaseSynchroniser, Part
 
 GRID = (1.0, 0.7, 0.5, 0.35, 0.25, 0.15, 0.1, 0.05, 0.02, 0.01)
 ROUNDS = 100
@@ -34,7 +34,7 @@ R = TypeVar("R")
 
 
 def distances_by_stepsize(
-    make: Callable[[float], ParameterMixing], replicas: int, *, stepsizes: Sequence[float] = GRID, rounds: int = ROUNDS
+    make: Callable[[float], BaseSynchroniser], replicas: int, *, stepsizes: Sequence[float] = GRID, rounds: int = ROUNDS
 ) -> dict[float, list[float]]:
     """Return `distances` for every gamma, from the same random weights.
 
@@ -61,7 +61,7 @@ def best_stepsize(found: Mapping[float, Sequence[float]]) -> float | None:
     return best if found[best][-1] < 1 else None
 
 
-def distances(syncs: Sequence[ParameterMixing], x: Tensor, rounds: int) -> list[float]:
+def distances(syncs: Sequence[BaseSynchroniser], x: Tensor, rounds: int) -> list[float]:
     """Return |X - mean| after every round, relative to its initial value; inf once it has grown 1000-fold.
 
     Args:
@@ -86,7 +86,7 @@ def _spread(x: Tensor) -> float:
     return float((x - x.mean(0)).norm())
 
 
-def mix_all(syncs: Sequence[ParameterMixing], models: Sequence[Tensor], step: int) -> list[Tensor]:
+def mix_all(syncs: Sequence[BaseSynchroniser], models: Sequence[Tensor], step: int) -> list[Tensor]:
     """Return all replicas' weights after one `mix` at learning rate 0, without faults.
 
     The generators run in lockstep: at each turn they make the same kind of request, or have finished.

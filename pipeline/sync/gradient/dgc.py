@@ -72,14 +72,14 @@ class Dgc(GradientSynchroniser):
         self._vectors: Mapping[str, Tensor] = {}  # (weights,) each; a missing one is 0
 
     @property
-    def remembers(self) -> frozenset[str]:
+    def state_keys(self) -> frozenset[str]:
         return frozenset({MOMENTUM, COLLECTED, LAST})
 
     @property
-    def differs(self) -> frozenset[str]:
+    def per_replica_keys(self) -> frozenset[str]:
         return frozenset({MOMENTUM, COLLECTED})
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._parts, self._codec, self._vectors = parts, None, {}
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
@@ -129,7 +129,7 @@ class Dgc(GradientSynchroniser):
         return dict(self._vectors)
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        self._vectors = {name: tensors[name].clone() for name in self.remembers if name in tensors}
+        self._vectors = {name: tensors[name].clone() for name in self.state_keys if name in tensors}
 
 
 def density_after(updates: int, wanted: float, *, warm_up: int, at_first: Sequence[float] = WARM_UP) -> float:

@@ -42,8 +42,8 @@ class Ef21(GradientSynchroniser):
         seed: seeds a random compressor.
     """
 
-    remembers: frozenset[str] = frozenset({GRADIENT})
-    differs: frozenset[str] = frozenset({GRADIENT})
+    state_keys: frozenset[str] = frozenset({GRADIENT})
+    per_replica_keys: frozenset[str] = frozenset({GRADIENT})
 
     def __init__(self, compressor: Compressor, *, follow: float = 0.1, afterwards: float = 0.0, seed: int = 0) -> None:
         self._compressor, self._alpha, self._optimizer_momentum, self._seed = compressor, follow, afterwards, seed
@@ -53,14 +53,14 @@ class Ef21(GradientSynchroniser):
         self._codec: PerParameterCodec  # holds h_i
         self._mean: Tensor  # of all h_i, (weights,)
 
-    def says(self, stages: int, pipelines: int) -> str:
+    def describe(self, stages: int, pipelines: int) -> str:
         return (
             f"--momentum {self._optimizer_momentum:g} on top of EF21's own: 0 is the paper's"
             if self._optimizer_momentum
             else ""
         )
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._parts, self._v, self._membership = parts, None, None
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
@@ -88,10 +88,10 @@ class Ef21(GradientSynchroniser):
             return v.clone()
         return self._mean.clone()
 
-    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
+    def final_average(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         # Replicas without a batch for the last update cannot tell that the others restarted without them.
         self._membership = None
-        return super().settle(x, group)
+        return super().final_average(x, group)
 
     def _make_codec(self, v: Tensor, seed: int) -> PerParameterCodec:
         codec = PerParameterCodec(Ef21Feedback(self._compressor), v, self._parts, seed=seed)

@@ -58,14 +58,14 @@ class EfSgd(GradientSynchroniser):
         self._error: Tensor | None = None  # e_i, (weights,), until the codec exists; None: 0
 
     @property
-    def remembers(self) -> frozenset[str]:
+    def state_keys(self) -> frozenset[str]:
         return frozenset({ERROR} if is_biased(self._compressor) else ()) | ({MOMENTUM} if self._momentum else set())
 
     @property
-    def differs(self) -> frozenset[str]:
-        return self.remembers
+    def per_replica_keys(self) -> frozenset[str]:
+        return self.state_keys
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._parts, self._codec, self._error, self._u = parts, None, None, None
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:

@@ -60,10 +60,10 @@ class PowerSgd(GradientSynchroniser):
         self._memory: PowerSgdState | None = None
 
     @property
-    def remembers(self) -> frozenset[str]:
+    def state_keys(self) -> frozenset[str]:
         return frozenset({ERROR, START})
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._parts, self._loaded, self._memory = parts, {}, None
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
@@ -121,7 +121,7 @@ class PowerSgd(GradientSynchroniser):
         return {ERROR: self._memory.error, START: start}
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        self._loaded = {name: tensors[name].clone() for name in self.remembers if name in tensors}
+        self._loaded = {name: tensors[name].clone() for name in self.state_keys if name in tensors}
         self._memory = None
 
 

@@ -53,21 +53,21 @@ class Signum(GradientSynchroniser):
         self._m: Tensor | None = None  # (weights,); None: 0
 
     @property
-    def remembers(self) -> frozenset[str]:
+    def state_keys(self) -> frozenset[str]:
         return frozenset({MOMENTUM})
 
     @property
-    def differs(self) -> frozenset[str]:
-        return self.remembers
+    def per_replica_keys(self) -> frozenset[str]:
+        return self.state_keys
 
-    def says(self, stages: int, pipelines: int) -> str:
+    def describe(self, stages: int, pipelines: int) -> str:
         text = f"votes with a momentum of {self._beta:g}, and every weight moves by the learning rate"
         if self._optimizer_momentum:
             momentum = self._optimizer_momentum
             text += f", {1 / (1 - momentum):.3g} times as far with --momentum {momentum:g}: give 0"
         return text
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._parts, self._m = parts, None
 
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:

@@ -68,4 +68,4 @@ class MatchedAdPsgd(GroupMean):
     """Synchronous AD-PSGD over the coordinator's perfect matching; an unmatched replica skips the step's average."""
 
     partners: Partners = "matching"
-    even: bool = True
+    equal_batches: bool = True

@@ -64,17 +64,17 @@ class LocalSgd(BaseSynchroniser):
     """Averages on a `LocalSteps` schedule; each global average after the initial steps is also an outer step."""
 
     partners: Partners = "all"
-    even: bool = True
+    equal_batches: bool = True
 
     def __init__(self, plan: LocalSteps, outer: OuterOptimiser | None = None) -> None:
         self._plan, self._outer = plan, outer
         self.every = plan.every
 
     @property
-    def remembers(self) -> frozenset[str]:
-        return frozenset() if self._outer is None else self._outer.remembers
+    def state_keys(self) -> frozenset[str]:
+        return frozenset() if self._outer is None else self._outer.state_keys
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         if self._outer is not None:
             self._outer.begin(x)
 

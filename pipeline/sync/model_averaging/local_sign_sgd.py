@@ -45,7 +45,7 @@ class LocalSign(BaseSynchroniser):
     """Exchanges signs on the schedule `steps`; keeps the residual e_i if the compressor is `biased`."""
 
     partners: Partners = "all"
-    even: bool = True
+    equal_batches: bool = True
 
     def __init__(self, sign: ScaledSign, *, steps: LocalSteps) -> None:
         self._sign, self._steps, self.every = sign, steps, steps.every
@@ -55,10 +55,10 @@ class LocalSign(BaseSynchroniser):
         self._error: Tensor | None = None  # e_i, (weights,), until the codec exists; None: 0
 
     @property
-    def remembers(self) -> frozenset[str]:
+    def state_keys(self) -> frozenset[str]:
         return frozenset({ANCHOR, ERROR} if is_biased(self._sign) else {ANCHOR})
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._parts, self._anchor, self._codec, self._error = parts, x.clone(), None, None
 
     def scope(self, step: int) -> str | None:
@@ -76,7 +76,7 @@ class LocalSign(BaseSynchroniser):
             next_anchor = yield from self._next_anchor(codec, anchor, anchor - x[: len(anchor)], group)
             if next_anchor is None:
                 codec.memories = before
-                return (yield from self.settle(x, group))
+                return (yield from self.final_average(x, group))
             if len(rest):
                 rest = yield from average(group, rest)
         except GroupBroken:
@@ -98,7 +98,7 @@ class LocalSign(BaseSynchroniser):
             codec.add(tuple(payload), total)
         return anchor - total.div_(len(payloads))
 
-    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
+    def final_average(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         mean = yield from average(group, x)
         if self._anchor is not None:
             self._anchor = mean[: len(self._anchor)].clone()

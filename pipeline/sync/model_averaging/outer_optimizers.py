@@ -100,7 +100,7 @@ class OuterOptimiser:
         return torch.cat([moved, mean[count:]])
 
     @property
-    def remembers(self) -> frozenset[str]:
+    def state_keys(self) -> frozenset[str]:
         return frozenset({ANCHOR, self._rule.momentum_name})
 
     def state(self) -> dict[str, Tensor]:

@@ -27,8 +27,8 @@ class ParameterServerSynchroniser(BaseSynchroniser):
         self._changes = 0  # server updates for this pipeline since `load_state`
 
     @property
-    def remembers(self) -> frozenset[str]:
-        return self._served.remembers
+    def state_keys(self) -> frozenset[str]:
+        return self._served.state_keys
 
     @property
     def slices(self) -> Sequence[Slice]:
@@ -37,7 +37,7 @@ class ParameterServerSynchroniser(BaseSynchroniser):
     def notes(self) -> Mapping[str, float]:
         return {"changes": self._changes}
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._count = x.numel()
         self._served.begin(parts)
 

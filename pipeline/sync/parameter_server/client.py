@@ -381,12 +381,12 @@ class ParameterServerClient:
     # --- state
 
     @property
-    def remembers(self) -> frozenset[str]:
+    def state_keys(self) -> frozenset[str]:
         keeps = self._compressor is not None and is_biased(self._compressor)
         return frozenset({*self._keys, *([ERROR] if keeps else [])})
 
     def state(self) -> dict[str, Tensor]:
-        """Return the state tensors, as `HasState.state`."""
+        """Return the state tensors, as `BaseSynchroniser.state`."""
         errors = [codec.error() for _, codec in sorted(self._codecs.items(), key=lambda item: item[0].start)]
         known = [error for error in errors if error is not None]
         error = torch.cat(known) if known else self._error

@@ -36,9 +36,9 @@ class DistAsync(ParameterServerSynchroniser):
     """
 
     partners: Partners = "none"
-    updates_elsewhere: bool = True
-    sends_early: bool = True
-    gives_early: bool = True
+    server_side_optimizer: bool = True
+    overlaps_push: bool = True
+    overlaps_pull: bool = True
 
     def __init__(self, weights: ParameterServerClient, *, batch_size: int = 1) -> None:
         super().__init__(weights)
@@ -63,7 +63,7 @@ class DistAsync(ParameterServerSynchroniser):
         self._changes += 1
         return cat([*reversed(pulled), x[n:]])
 
-    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
+    def final_average(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         """Return the servers' weights, and the group's mean of the rest of x."""
         yield from self._start(x[: self._count])  # it may have made no update
         return cat((yield from self._settled(x, group)))

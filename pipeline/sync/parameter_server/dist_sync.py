@@ -26,10 +26,10 @@ class DistSync(ParameterServerSynchroniser):
 
     acts_on: frozenset[ActsOn] = frozenset({"gradients"})
     partners: Partners = "all"
-    even: bool = True
-    joins: bool = True
-    sends_early: bool = True
-    gives_early: bool = True
+    equal_batches: bool = True
+    requests_own_group: bool = True
+    overlaps_push: bool = True
+    overlaps_pull: bool = True
 
     def __init__(self, gradients: ParameterServerClient, *, batch_size: int = 1) -> None:
         super().__init__(gradients)

@@ -77,11 +77,11 @@ class HetPipe(ParameterServerSynchroniser):
             of every forward against the bound.
 
     Attributes:
-        lends_result: set by a caller that only reads the results of `mix` and `renew`, which saves a copy.
+        lends_result: set by a caller that only reads the results of `mix` and `refresh`, which saves a copy.
     """
 
     partners: Partners = "none"
-    paced: bool = True
+    bounds_staleness: bool = True
 
     def __init__(
         self,
@@ -110,17 +110,17 @@ class HetPipe(ParameterServerSynchroniser):
     def _waves_of(self, stages: int) -> Waves:
         return Waves(stages=stages, length=self._length or stages, staleness=self._staleness)
 
-    def says(self, stages: int, pipelines: int) -> str:
+    def describe(self, stages: int, pipelines: int) -> str:
         waves = self._waves_of(stages)
         bound = "unbounded" if waves.bound == inf else f"{waves.bound:g}"
         return f"waves of {waves.length}, D = {self._staleness:g}: s_local {waves.local}, s_global {bound}"
 
     # --- segments
 
-    def begin(self, x: Tensor, parts: Sequence[Part] = (), standing: ReplicaContext | None = None) -> None:
-        super().begin(x, parts, standing)
-        if standing is not None:
-            self._stage, self.waves = standing.stage, self._waves_of(standing.stages)
+    def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
+        super().begin(x, parts, context)
+        if context is not None:
+            self._stage, self.waves = context.stage, self._waves_of(context.stages)
         self._begin_segment(clock=None)
 
     def _begin_segment(self, *, clock: int | None) -> None:
@@ -135,7 +135,7 @@ class HetPipe(ParameterServerSynchroniser):
 
     # --- before forwards
 
-    def renews(self, microbatch: int) -> bool:
+    def needs_refresh(self, microbatch: int) -> bool:
         if self._first is None:
             self._first = microbatch
         self._forwards = microbatch - self._first + 1
@@ -147,7 +147,7 @@ class HetPipe(ParameterServerSynchroniser):
         self._forward_begins()
         return False
 
-    def renew(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
+    def refresh(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
         # `_contained_clock` alone is None if the first pull of the segment was cut short by a fence
         if self._base_clock is None or self._clock is None or self._pushed is None or self._contained_clock is None:
             self._base_clock = self._clock = yield from read_clock()
@@ -294,7 +294,7 @@ class HetPipe(ParameterServerSynchroniser):
 
     # --- sync points
 
-    def wind_up(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
+    def flush(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         """Push an unfinished wave, and record that this pipeline has no more work, even if it got no batch at all."""
         updates = 0 if self._segment_start is None else step - self._segment_start
         if updates > self._pushed_after and self._pushed is not None:
@@ -304,7 +304,7 @@ class HetPipe(ParameterServerSynchroniser):
         yield from self._record_wave(x, NO_MORE, segment_start=step - updates)
         return x
 
-    def settle(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
+    def final_average(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         """Return the servers' weights, and the group's mean of the rest of x."""
         self._pushed, rest = yield from self._settled(x, group)
         self._begin_segment(clock=0)

@@ -48,7 +48,7 @@ def make_optimizer_factory(settings: SyncConfig, model: LayeredModel | None = No
     """
     if is_plugin(settings.optimizer):
         return make_optimizer("adamw", learning_rate=settings.learning_rate)
-    if make_synchroniser(settings).updates_elsewhere:
+    if make_synchroniser(settings).server_side_optimizer:
         return GradientStash
     if momentum_before_compression(settings):
         return make_optimizer("sgd", learning_rate=settings.learning_rate, momentum=0.0)

@@ -34,7 +34,7 @@ from pipeline.stage.stage import OptimizerFactory, Stage, StageOptions
 from pipeline.stage.weights import Weights
 from pipeline.sync import make_synchroniser
 from pipeline.sync.comm_ops import Payload
-from pipeline.sync.protocol import Synchroniser
+from pipeline.sync.protocol import BaseSynchroniser
 from pipeline.transport.local import local_transports
 from tests.helpers.pipeline_harness import Job, assert_equal, classification_batch, run_threads, small_mlp
 from tests.unit.replicas.test_p2p import KEY, PATIENCE_S, communicators
@@ -233,7 +233,7 @@ def connected_to(store: ShardStore) -> Iterator[tuple[CommContext, ThreadRunner]
         there.close()
 
 
-def sync_with(stage: Stage, kind: str) -> Synchroniser:
+def sync_with(stage: Stage, kind: str) -> BaseSynchroniser:
     sync = make_synchroniser(parse_resnet(["--kvstore", kind, "--slice-bytes", "512"]))
     vector = StageVector(stage)
     sync.begin(vector.read(), vector.parts)

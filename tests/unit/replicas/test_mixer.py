@@ -27,7 +27,7 @@ from pipeline.schedules.program import program
 from pipeline.stage.build import make_stage
 from pipeline.stage.executor import Executor, Hooks
 from pipeline.stage.stage import Stage
-from pipeline.sync import Synchroniser
+from pipeline.sync import BaseSynchroniser
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.model_averaging.adpsgd import AdPsgd
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
@@ -114,7 +114,7 @@ def comm_context(room: Room, pipeline: int, error: Exception | None = None) -> C
     return CommContext(communicator, communicator, MixStats(), 0, pipeline)
 
 
-def mixer_of(weights: Any, sync: Synchroniser, ways: CommContext) -> Mixer:
+def mixer_of(weights: Any, sync: BaseSynchroniser, ways: CommContext) -> Mixer:
     background = InlineRunner() if sync.timing == "blocking" else ThreadRunner("mixing", longest_s=WAIT_S)
     return Mixer(weights, sync, ways, guard=nullcontext(), background=background)
 
@@ -209,7 +209,7 @@ class RecordingMomentum:
 
 
 @pytest.mark.parametrize("sync", [PartialReduce(), LocalSgd(LocalSteps(local_steps=2))], ids=["preduce", "local_sgd"])
-def test_a_group_is_requested_only_when_the_pipelines_transfers_are_complete(sync: Synchroniser) -> None:
+def test_a_group_is_requested_only_when_the_pipelines_transfers_are_complete(sync: BaseSynchroniser) -> None:
     """A replica's NCCL round would queue behind a transfer that is still running, and stall the whole group."""
     weights, context, launched, at_requests = Weights(torch.ones(4)), comm_context(Room(1), 0), [], []
     ready = context.groups.ready

@@ -22,7 +22,7 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.comm_ops import AskServers, Average, CommGenerator, Join, Locate, ReplicaContext
 from pipeline.sync.factory import OPTIMIZER_KEYS
 from pipeline.sync.parameter_server.client import ParameterServerClient, cut, fan_out
-from pipeline.sync.protocol import Part, Synchroniser
+from pipeline.sync.protocol import BaseSynchroniser, Part
 
 PARTS = (
     Part("conv.weight", Size((8, 40)), 0),
@@ -126,7 +126,7 @@ def test_local_sharding_keeps_a_stages_traffic_on_its_host() -> None:
         assert {servers[each.server] for each in cut(COUNT, given, 100)} == {own[0]}, stage
 
 
-def sync_of(*options: str) -> Synchroniser:
+def sync_of(*options: str) -> BaseSynchroniser:
     sync = make_synchroniser(parse_resnet([*options, "--batch-size", "4"]))
     sync.begin(weights(), PARTS)
     return sync
@@ -196,7 +196,7 @@ def test_gradient_of_a_pipeline_outside_the_group_is_not_averaged() -> None:
 # --- dist_async
 
 
-def trained(kept: Kept, *options: str, steps: int = 5, sync: Synchroniser | None = None) -> Tensor:
+def trained(kept: Kept, *options: str, steps: int = 5, sync: BaseSynchroniser | None = None) -> Tensor:
     """Return the weights after some updates with gradients that do not depend on them."""
     sync, x = sync or sync_of("--kvstore", "dist_async", *options), weights()
     for step in range(1, steps + 1):
@@ -260,9 +260,9 @@ def test_server_optimiser_state_resumes_on_a_different_number_of_servers(name: s
     whole = trained(Kept(2), *RULES[name], steps=6)
     kept, first = Kept(2), sync_of(*options)
     x = trained(kept, sync=first, steps=3)
-    kept.talk(first.settle(x, Group(0, (0,))))
+    kept.talk(first.final_average(x, Group(0, (0,))))
     known = first.state()
-    assert known.keys() == first.remembers
+    assert known.keys() == first.state_keys
     later, resumed = Kept(3), sync_of(*options)
     resumed.load_state(copy.deepcopy(known))
     for step in range(4, 7):

@@ -68,8 +68,10 @@ def refill_server(kept: Kept, number: int, slices: Sequence[Slice]) -> None:
         return [kept.stores[peer - (RETURNING if peer >= RETURNING else SERVERS)].answer(stream, 0, question)]
 
     kept.stores[number] = ShardStore()
-    standing = ReplicaContext(0, 0, kept.live, shares=sharding.even(len(kept.stores)), generations=kept.lives)
-    comm_context: Any = SimpleNamespace(communicator=SimpleNamespace(ask=asked), standing=standing, ring=kept.ring)
+    context = ReplicaContext(0, 0, kept.live, shares=sharding.even(len(kept.stores)), generations=kept.lives)
+    comm_context: Any = SimpleNamespace(
+        communicator=SimpleNamespace(ask=asked), replica_context=context, ring=kept.ring
+    )
     assert fill(number, slices, comm_context)
     kept.ring = kept.ring.with_restored(number)
 
@@ -89,7 +91,7 @@ def test_refilled_server_gives_the_result_of_a_run_without_faults(name: str) -> 
                 x = kept.talk(syncs[pipeline].mix(x, step, None, learning_rate=0.1 / step), pipeline)[:COUNT]
             if step % 4 == 0:
                 for pipeline, sync in enumerate(syncs):
-                    kept.talk(sync.settle(x, Group(step, (0, 1))), pipeline)
+                    kept.talk(sync.final_average(x, Group(step, (0, 1))), pipeline)
                 if faults:
                     refill_server(kept, step // 4 - 1, syncs[0].slices)
             elif step % 4 == 2 and faults:

@@ -224,7 +224,7 @@ def test_unbiased_compressor_keeps_no_residual() -> None:
         combined = replicas.combine(syncs, [gradient, gradient], step)
         assert torch.equal(combined[0], combined[1])
         total += combined[0]
-    assert not syncs[0].state() and not syncs[0].remembers
+    assert not syncs[0].state() and not syncs[0].state_keys
     torch.testing.assert_close(total / 400, gradient, rtol=0, atol=0.2)
 
 

@@ -130,7 +130,7 @@ def test_state_round_trip_gives_the_same_next_update() -> None:
     for step in range(1, 4):
         replicas.combine(syncs, [vector(SIZE, worker, step) for worker in range(3)], step)
     for sync, other in zip(syncs, later, strict=True):
-        assert sync.state().keys() == sync.remembers
+        assert sync.state().keys() == sync.state_keys
         other.load_state(sync.state())
     gradients = [vector(SIZE, worker, 4) for worker in range(3)]
     assert torch.equal(replicas.combine(syncs, gradients, 4)[0], replicas.combine(later, gradients, 4)[0])

@@ -257,8 +257,8 @@ def test_start_up_message_reports_the_consensus_rate() -> None:
         "base-k": "all agree after 3 steps",
         "binary-trees": "spectral gap 0.304 in 2 steps",
     }
-    assert DPsgd(read_topology("ring")).says(stages=2, pipelines=8) == "ring of 8: spectral gap 0.195"
-    assert DPsgd(read_topology("hypercube")).says(stages=2, pipelines=1) == ""
+    assert DPsgd(read_topology("ring")).describe(stages=2, pipelines=8) == "ring of 8: spectral gap 0.195"
+    assert DPsgd(read_topology("hypercube")).describe(stages=2, pipelines=1) == ""
 
 
 @pytest.mark.parametrize(
@@ -276,7 +276,7 @@ def test_start_up_message_reports_the_consensus_rate() -> None:
 )
 def test_unsuitable_topology_is_rejected(sync: str, topology: str, words: str) -> None:
     with pytest.raises(UserError) as error:
-        make_synchroniser(Settings(sync=sync, topology=topology)).says(1, 8)
+        make_synchroniser(Settings(sync=sync, topology=topology)).describe(1, 8)
     assert str(error.value) == f"--topology {topology}: {words}"
 
 

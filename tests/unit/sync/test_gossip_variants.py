@@ -15,7 +15,7 @@ import torch
 from pipeline.core.peers import Group
 from pipeline.core.topologies.topology import Topology, read_topology
 from pipeline.settings import Settings
-from pipeline.sync import Synchroniser
+from pipeline.sync import BaseSynchroniser
 from pipeline.sync.comm_ops import ReplicaContext
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.protocol import Compressor
@@ -76,7 +76,7 @@ def deep_squeeze(compress: Compressing) -> Rows:
 
 
 Reference = Callable[[Compressing], Rows]
-Factory = Callable[[Topology, Compressor], Synchroniser]
+Factory = Callable[[Topology, Compressor], BaseSynchroniser]
 REFERENCES: dict[str, tuple[Reference, Factory]] = {
     "dcd_psgd": (dcd_psgd, DcdPsgd),
     "ecd_psgd": (ecd_psgd, EcdPsgd),
@@ -193,7 +193,7 @@ def test_neighbour_state_survives_a_checkpoint(tmp_path: Path, name: str) -> Non
     whole, stopped = make_replicas(**options).run_steps(range(1, 21)), make_replicas(**options).run_steps(range(1, 11))
     resumed, forgetful, fresh = [make_replicas(**options) for _ in range(3)]
     for place, writer_pipeline in enumerate(stopped.syncs):
-        assert {key.partition("-")[0] for key in writer_pipeline.state()} == writer_pipeline.remembers
+        assert {key.partition("-")[0] for key in writer_pipeline.state()} == writer_pipeline.state_keys
         for trained in (resumed, forgetful):
             sync = trained.syncs[place]
             sync.begin(stopped.replicas.models[place], (), ReplicaContext(0, place, tuple(range(REPLICAS))))

@@ -123,8 +123,8 @@ def test_random_interleavings_respect_the_bound_and_most_reach_it() -> None:
 class Hasty(HetPipe):
     """A faulty HetPipe that waits for one wave too few."""
 
-    def renews(self, microbatch: int) -> bool:
-        must = super().renews(microbatch)
+    def needs_refresh(self, microbatch: int) -> bool:
+        must = super().needs_refresh(microbatch)
         self._needed_clock -= 1
         return must and (self._contained_clock is None or self._contained_clock < self._needed_clock)
 

@@ -73,7 +73,7 @@ def test_team_equals_one_replica_with_the_combined_batch(name: str) -> None:
 
 
 def test_start_up_message_describes_the_topology_of_teams() -> None:
-    said = make_synchroniser(Settings(sync="d_psgd", team=2)).says(1, 8)
+    said = make_synchroniser(Settings(sync="d_psgd", team=2)).describe(1, 8)
     assert said == "4 teams of 2, ring of 4: spectral gap 0.667"
 
 

@@ -11,7 +11,7 @@ import torch
 from torch import Size, Tensor
 
 from pipeline.settings import Settings
-from pipeline.sync import Synchroniser, make_synchroniser
+from pipeline.sync import BaseSynchroniser, make_synchroniser
 from pipeline.sync.model_averaging.local_sign_sgd import ANCHOR, ERROR, fingerprint
 from pipeline.sync.protocol import Part
 from tests.conftest import thorough
@@ -27,7 +27,7 @@ SIZE, H = 48, 2
 NAMES = ("local_sign_sgd", "local_ef_sign_sgd")
 
 
-def three_replicas(name: str, x: Tensor) -> tuple[list[Synchroniser], Replicas]:
+def three_replicas(name: str, x: Tensor) -> tuple[list[BaseSynchroniser], Replicas]:
     syncs = [make_synchroniser(Settings(sync=name, local_steps=H)) for _ in range(3)]
     for sync in syncs:
         sync.begin(x, PARTS)
@@ -99,7 +99,7 @@ def test_lost_peer_leaves_local_weights_and_state_unchanged() -> None:
     replicas.mix(syncs, 2 * H)
     assert all(torch.equal(x, vector(SIZE, worker, 1)) for worker, x in replicas.models.items())
     for sync, old in zip(syncs, before, strict=True):
-        assert old.keys() == sync.remembers == {ANCHOR, ERROR}
+        assert old.keys() == sync.state_keys == {ANCHOR, ERROR}
         assert all(torch.equal(sync.state()[name], old[name]) for name in old)
 
 

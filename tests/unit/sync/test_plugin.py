@@ -11,6 +11,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from pipeline.errors import UserError
+from pipeline.sync.old_names import NEW_NAME
 from pipeline.sync.plugin import MEMBERS, complete_plugin
 from pipeline.sync.protocol import ERROR, BaseSynchroniser, FullSynchroniser, Synchroniser
 from tests.helpers.threaded_jobs import train_here
@@ -133,7 +134,7 @@ def with_members(*methods: str, bases: tuple[type, ...] = (), **attributes: Any)
 
 
 def test_the_base_class_has_a_default_for_every_member_of_every_protocol() -> None:
-    assert {name for name in dir(FullSynchroniser) if not name.startswith("_")} == MEMBERS
+    assert {NEW_NAME.get(name, name) for name in dir(FullSynchroniser) if not name.startswith("_")} == MEMBERS
     assert len(MEMBERS) == 33
 
 
@@ -158,9 +159,9 @@ def test_defaults_see_the_members_of_the_plugin() -> None:
         (with_members("scope"), "cannot mix weights or combine gradients"),
         (with_members("mix", "combine"), "has both `mix` and `combine`; add acts_on"),
         (with_members("mix", acts_on=frozenset({"gradients"})), "acts on gradients but has no `combine`"),
-        (with_members("mix", "state", "load_state"), "has `load_state` but no `remembers`"),
+        (with_members("mix", "state", "load_state"), "has `load_state` but no `state_keys`"),
         (with_members("mix", "state", remembers=frozenset({"a"})), "sets `remembers` but has no `load_state`"),
-        (with_members("mix", "renews", paced=True), "sets `paced` but has no `renew`"),
+        (with_members("mix", "renews", paced=True), "sets `paced` but has no `refresh`"),
         (with_members("mix", "answer"), "has `answer` but no `serves`"),
         (with_members("mix", "values"), "has `values` but no `load_values`"),
     ],

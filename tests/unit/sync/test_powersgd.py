@@ -124,7 +124,7 @@ def test_lost_peer_leaves_local_gradients_and_state_unchanged() -> None:
     replicas.lost = (2,)
     assert all(map(torch.equal, replicas.combine(syncs, gradients, 2), gradients))
     for sync, old in zip(syncs, before, strict=True):
-        assert old.keys() == sync.remembers and all(torch.equal(sync.state()[name], old[name]) for name in old)
+        assert old.keys() == sync.state_keys and all(torch.equal(sync.state()[name], old[name]) for name in old)
 
 
 def test_single_replica_applies_gradient_and_residual_uncompressed() -> None:

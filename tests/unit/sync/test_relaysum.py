@@ -62,4 +62,4 @@ def test_constant_weights_are_averaged_exactly_after_diameter_steps() -> None:
 
 def test_graph_with_a_cycle_is_rejected() -> None:
     with pytest.raises(UserError, match=r"RelaySGD needs .*a tree; for 8 replicas use .*chain"):
-        make_synchroniser(Settings(sync="relaysum", topology="ring")).says(1, 8)
+        make_synchroniser(Settings(sync="relaysum", topology="ring")).describe(1, 8)

@@ -133,7 +133,7 @@ def test_graph_that_is_not_strongly_connected_is_rejected(tmp_path: Path) -> Non
     file = tmp_path / "edges.txt"
     file.write_text("0 1\n1 > 2\n")
     with pytest.raises(UserError) as error:
-        make_synchroniser(Settings(sync="sgp", topology=str(file))).says(1, 3)
+        make_synchroniser(Settings(sync="sgp", topology=str(file))).describe(1, 3)
     assert str(error.value) == f"--topology {file}: pipelines 0 and 2 are not connected in both directions"
 
 

@@ -12,7 +12,7 @@ from pipeline.core.options.value_parsers import parse_stepsize
 from pipeline.core.topologies.topology import read_topology
 from pipeline.errors import UserError
 from pipeline.settings import Settings
-from pipeline.sync import Synchroniser, make_synchroniser
+from pipeline.sync import BaseSynchroniser, make_synchroniser
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.decentralized.neighbor_estimates import contraction_factor, default_stepsize
 from pipeline.sync.decentralized.stepsize_tuning import (
@@ -28,7 +28,7 @@ from tests.helpers.reference_algorithms import COMPRESSORS, ring
 from tests.helpers.sync_harness import Replicas
 
 
-def choco(gamma: float, compressor: str = "sign", topology: str = "ring") -> Synchroniser:
+def choco(gamma: float, compressor: str = "sign", topology: str = "ring") -> BaseSynchroniser:
     return make_synchroniser(
         Settings(sync="parallel_choco", compressor=compressor, topology=topology, consensus_stepsize=gamma)
     )

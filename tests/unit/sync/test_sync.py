@@ -15,7 +15,7 @@ from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import GroupBroken
 from pipeline.settings import Settings
-from pipeline.sync import Synchroniser, make_synchroniser
+from pipeline.sync import BaseSynchroniser, make_synchroniser
 from pipeline.sync.comm_ops import Average, average, broadcast, unless_broken
 from pipeline.sync.gradient.allreduce import AllReduce
 from pipeline.sync.model_averaging.adpsgd import AdPsgd, MatchedAdPsgd, passive_neighbours
@@ -40,7 +40,7 @@ def gradient(pipeline: int, x: Tensor, step: int) -> Tensor:
 
 
 def train(
-    syncs: Sequence[Synchroniser],
+    syncs: Sequence[BaseSynchroniser],
     steps: int,
     *,
     begin: bool = False,
@@ -58,7 +58,7 @@ def train(
     return replicas
 
 
-def train_step(replicas: Replicas, syncs: Sequence[Synchroniser], step: int, rate: float = LEARNING_RATE) -> None:
+def train_step(replicas: Replicas, syncs: Sequence[BaseSynchroniser], step: int, rate: float = LEARNING_RATE) -> None:
     for pipeline, x in replicas.models.items():
         replicas.models[pipeline] = x - rate * gradient(pipeline, x, step)
     replicas.mix(syncs, step, rate)
@@ -82,7 +82,7 @@ def local_sgd(count: int, rule: OuterRule | None = None, **step_schedule: int | 
     ],
     ids=["preduce", "matching", "adpsgd", "local", "hierarchical", "post-local"],
 )
-def test_mixing_preserves_the_mean_of_the_models(sync: Synchroniser, count: int, groups: Grouping) -> None:
+def test_mixing_preserves_the_mean_of_the_models(sync: BaseSynchroniser, count: int, groups: Grouping) -> None:
     replicas = Replicas(models(count), groups=groups, hosts=["a", "b"] * count)
     before, apart = replicas.mean, replicas.disagreement
     for step in range(1, 13):
@@ -289,7 +289,7 @@ def test_a_declined_swap_leaves_the_weights_alone() -> None:
     ],
     ids=["preduce", "matching", "adpsgd", "local", "adopt"],
 )
-def test_lost_peer_leaves_local_weights_unchanged(sync: Synchroniser) -> None:
+def test_lost_peer_leaves_local_weights_unchanged(sync: BaseSynchroniser) -> None:
     ours = models(3)
     replicas = Replicas(ours, lost=[0, 1, 2])
     replicas.mix(sync, 1)
@@ -355,7 +355,12 @@ def test_settings_choose_the_synchroniser(
 ) -> None:
     sync = make_synchroniser(Settings(**options))  # type: ignore[arg-type]
     assert isinstance(sync, kind)
-    assert (sync.partners, sync.even, sync.timing == "blocking", sync.every) == (partners, even, blocking, every)
+    assert (sync.partners, sync.equal_batches, sync.timing == "blocking", sync.every) == (
+        partners,
+        even,
+        blocking,
+        every,
+    )
 
 
 def test_settings_choose_the_outer_optimiser() -> None:
@@ -372,7 +377,7 @@ def test_settings_choose_the_outer_optimiser() -> None:
     assert not make_synchroniser(Settings(local_sgd=True)).state()
 
 
-def mix_alone(sync: Synchroniser, x: Tensor, step: int) -> Tensor:
+def mix_alone(sync: BaseSynchroniser, x: Tensor, step: int) -> Tensor:
     """Return the result of mixing x in a group of one."""
     with pytest.raises(StopIteration) as end:
         next(sync.mix(x, step, Group(step, (0,))))

@@ -150,7 +150,7 @@ def test_resuming_a_finished_run_keeps_its_summary(tmp_path: Path, capsys: pytes
     before = (tmp_path / "out" / "summary.txt").read_text(), losses(tmp_path)
     capsys.readouterr()
     run_here(tmp_path, resume="", export=str(tmp_path / "m.safetensors"), **options)
-    assert "over before, after 3 updates: nothing was trained" in capsys.readouterr().out
+    assert "already finished, after 3 updates: nothing was trained" in capsys.readouterr().out
     assert ((tmp_path / "out" / "summary.txt").read_text(), losses(tmp_path)) == before
     assert (tmp_path / "m.safetensors").exists(), "what is asked for besides is done"
 

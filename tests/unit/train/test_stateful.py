@@ -15,7 +15,7 @@ from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import allocate_state, reset
 from pipeline.stage.stage import Stage, StageOptions
-from pipeline.sync import Synchroniser
+from pipeline.sync import BaseSynchroniser
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
 from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, OuterOptimiser, OuterRule, SlowMo
 from pipeline.train.stateful import (
@@ -130,7 +130,7 @@ def test_reset_zeroes_all_state_of_a_scalar_parameter() -> None:
     assert [float(value) for value in state.values()] == [0.0, 0.0, 0.0]
 
 
-def mixing(stage: Stage, rule: OuterRule) -> tuple[Synchroniser, list[Stateful]]:
+def mixing(stage: Stage, rule: OuterRule) -> tuple[BaseSynchroniser, list[Stateful]]:
     vector = StageVector(stage)
     sync = LocalSgd(LocalSteps(local_steps=2), OuterOptimiser(rule))
     return sync, [SynchroniserState(sync, vector)]
