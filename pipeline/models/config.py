@@ -20,7 +20,7 @@ class ModelConfig(Config):
 
     model: str = flag(
         "resnet18",
-        f"model: {NAMES}; for images also torchvision:NAME",
+        f"model: {NAMES}; in train_resnet.py also torchvision:NAME",
         group="model",
         choices=models_of,
         plugin=True,

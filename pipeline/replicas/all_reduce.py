@@ -25,7 +25,7 @@ class BucketSpec(NamedTuple):
     dtype: torch.dtype
 
 
-class Patience(NamedTuple):
+class Timeout(NamedTuple):
     """How long to wait for the slowest replica, and what to call the replicas in an error message."""
 
     timeout_s: float
@@ -64,11 +64,11 @@ class AllReduce(Protocol):
 class GroupSum:
     """Asynchronous in-place sums over a process group, whose failures are raised as `PeerLost`."""
 
-    def __init__(self, group: dist.ProcessGroup, patience: Patience, *, nccl: bool = False) -> None:
+    def __init__(self, group: dist.ProcessGroup, timeout: Timeout, *, nccl: bool = False) -> None:
         # A weak reference: the group's threads must end with torch.distributed, before Python exits.
-        self._group, self._patience = weakref.ref(group), patience
+        self._group, self._timeout = weakref.ref(group), timeout
         # Given a timeout, NCCL would block the host; its watchdog has one.
-        self._wait_arguments = () if nccl else (timedelta(seconds=patience.timeout_s),)
+        self._wait_arguments = () if nccl else (timedelta(seconds=timeout.timeout_s),)
 
     def start(self, tensor: Tensor) -> Any:
         """Return the work to pass to `wait`."""
@@ -79,17 +79,17 @@ class GroupSum:
             work.wait(*self._wait_arguments)
         except RuntimeError as error:
             timed_out = "timed out" in str(error).lower()
-            raise (self._patience.overdue if timed_out else self._patience.lost)(error) from error
+            raise (self._timeout.overdue if timed_out else self._timeout.lost)(error) from error
 
 
 class TorchAllReduce:
     """An `AllReduce` over Gloo or NCCL."""
 
     def __init__(
-        self, specs: Sequence[BucketSpec], group: dist.ProcessGroup, device: torch.device, patience: Patience
+        self, specs: Sequence[BucketSpec], group: dist.ProcessGroup, device: torch.device, timeout: Timeout
     ) -> None:
         self.buckets = [torch.zeros(spec.numel, dtype=spec.dtype, device=device) for spec in specs]
-        self._sum = GroupSum(group, patience, nccl=f"{device.type}:nccl" in dist.get_backend_config(group))
+        self._sum = GroupSum(group, timeout, nccl=f"{device.type}:nccl" in dist.get_backend_config(group))
         self._replicas = dist.get_world_size(group)
         self._works: list[Any] = []
 

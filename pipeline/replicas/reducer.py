@@ -24,7 +24,7 @@ from torch import Tensor
 
 from pipeline.core.peers import COUNTS, Group
 from pipeline.errors import GroupBroken, UserError
-from pipeline.replicas.all_reduce import AllReduce, BucketSpec, Patience, TorchAllReduce
+from pipeline.replicas.all_reduce import AllReduce, BucketSpec, Timeout, TorchAllReduce
 from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.comm_overlap import EarlyGradientsFactory, IncomingVector
 from pipeline.replicas.flat_params import StageVector
@@ -83,9 +83,9 @@ class GradientReducer:
             for number, bucket in enumerate(self._buckets)
             for index, offset in zip(bucket.indices, bucket.offsets, strict=True)
         }
-        specs, patience = [bucket.spec for bucket in self._buckets], Patience(timeout_s, description)
-        shared = rendezvous and rendezvous.connect(specs, patience, on_cpu=weights.device.type == "cpu")
-        self._all_reduce: AllReduce = shared or TorchAllReduce(specs, group, weights.device, patience)
+        specs, timeout = [bucket.spec for bucket in self._buckets], Timeout(timeout_s, description)
+        shared = rendezvous and rendezvous.connect(specs, timeout, on_cpu=weights.device.type == "cpu")
+        self._all_reduce: AllReduce = shared or TorchAllReduce(specs, group, weights.device, timeout)
         self.uses_shared_memory = shared is not None
         self._used = self._all_reduce.buckets[-1][-len(weights.slots) :] if specs else torch.zeros(0)
         self._unused: list[int] = []  # slots without a gradient on this replica, in the update under way

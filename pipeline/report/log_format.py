@@ -7,8 +7,10 @@ from collections.abc import Mapping
 Sums = Mapping[str, float]
 
 
-def training_line(epochs: int, iterations: int) -> str:
-    """Return SDPipe's first line, which rank 0 prints."""
+def training_line(epochs: int, iterations: int, *, sdpipe: bool = True) -> str:
+    """Return the first line of a run: SDPipe's for the training scripts, or a plain one for a user's own."""
+    if not sdpipe:
+        return f"Training for {epochs} epoch{'s' * (epochs != 1)} of {iterations} batch{'es' * (iterations != 1)}"
     return f"Training {epochs} epoch, each epoch runs {iterations} iteration"
 
 

@@ -160,9 +160,9 @@ class MetricsLogger:
         """The loss by update, over all pipelines; that of a long run is thinned."""
         return self.losses.points()
 
-    def start(self, epochs: int, iterations: int, **extra: Any) -> None:
-        """Log the start of the run."""
-        self.info(training_line(epochs, iterations))
+    def start(self, epochs: int, iterations: int, *, sdpipe: bool = True, **extra: Any) -> None:
+        """Log the start of the run, in SDPipe's words unless `sdpipe` is false."""
+        self.info(training_line(epochs, iterations, sdpipe=sdpipe))
         self._write("start", {"epochs": epochs, "iterations": iterations, **extra})
 
     def settings(self, values: Mapping[str, Any], *, batches: int) -> None:

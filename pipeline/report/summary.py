@@ -152,7 +152,7 @@ def mixing_text(reports: Sequence[RankReport]) -> str:
     parts = [f"groups of {mean:.2f} on average ({shares})", f"{waited:.1%} of the time spent waiting for them"]
     sent, payload = (sum(mixing.get(name, 0) for mixing in mixed) for name in ("mixed_bytes", "payload_bytes"))
     if payload:
-        parts.append(f"{human_bytes(payload)} of numbers sent in {human_bytes(sent)}")
+        parts.append(f"{human_bytes(sent)} sent, of which {human_bytes(payload)} is tensor data")
     if lost:
         parts.append(f"lost meanwhile: pipeline {', '.join(map(str, lost))}")
     return "; ".join(parts)

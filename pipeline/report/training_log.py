@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from torch import Tensor
 
+from pipeline.core.config.base import FIT
 from pipeline.core.io.encoding import finite
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.data.epochs import StepSchedule
@@ -187,7 +188,9 @@ class TrainingLog:
         """Start or resume after `batches` batches, at this global batch; None if the others are already training."""
         self.log.settings(self._settings.to_values(), batches=batches)
         if batches == 0:
-            self.log.start(self._settings.epochs, self._step_schedule.batches_per_epoch)
+            self.log.start(
+                self._settings.epochs, self._step_schedule.batches_per_epoch, sdpipe=self._settings.task != FIT
+            )
         self._window_start = self._epoch_start = self._clock()
         self._batches = batches
         self._since = batch_index

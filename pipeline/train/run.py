@@ -334,9 +334,8 @@ def describe_run(plan: RunPlan, world: World) -> str:
         first, *more = (
             tie.owner_name for tie in plan.ties if (tie.owner, tie.borrower) == (owner, borrower) and not tie.frozen
         )
-        parts.append(
-            f"{first}{f' and {len(more)} more' if more else ''} of {unit} {owner} shared with {unit} {borrower}"
-        )
+        names = f"{first} and {len(more)} more" if more else first
+        parts.append(f"{names} of {unit} {owner} shared with {unit} {borrower}")
     if world.device.type == "cpu" and "nccl" in (plan.settings.kvstore or ""):
         parts.append(f"--kvstore {plan.settings.kvstore} on a CPU: gradients are averaged without NCCL")
     sync_description = make_synchroniser(plan.settings).describe(shape.workers, world.num_pipelines)

@@ -5,8 +5,8 @@
                                      └─ Executor.run: forward, backward, reduce, optimizer.step(), after_update ...
 
 A segment is the training between two sync points of the step schedule (`pipeline/data/epochs.py`); the pipeline stays
-full throughout it, also across epochs. Every rank runs the same code. Whether its replicas are static or elastic is
-hidden behind `pipeline.replicas.protocol.Replicas`.
+full throughout it, also across epochs. Every rank runs the same code. Static and elastic replicas share the interface
+`pipeline.replicas.protocol.Replicas`; the few other differences test `is_elastic`.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from pipeline.replicas.all_reduce import BucketSpec, GroupSum, Patience
+from pipeline.replicas.all_reduce import BucketSpec, GroupSum, Timeout
 from pipeline.replicas.background import ThreadRunner
 from pipeline.replicas.host_reduce.signals import Member, Signals
 
@@ -67,13 +67,13 @@ class HostAllReduce:
         owners: int,
         replicas: int,
         across_hosts: GroupSum | None,
-        patience: Patience,
+        timeout: Timeout,
     ) -> None:
         ranks = sorted(members) or [rank]
         buckets = {each: _buckets_in(members.get(each), specs) for each in ranks}
         self.buckets = buckets[rank]
         self._members, self._replicas, self._across_hosts = members, replicas, across_hosts
-        self._signals = Signals(rank, members, patience) if members else None
+        self._signals = Signals(rank, members, timeout) if members else None
         self._peers = [each for each in ranks if each != rank]
         self._other_owners = [each for each in ranks[:owners] if each != rank]
         self._is_owner = rank in ranks[:owners]
@@ -87,7 +87,7 @@ class HostAllReduce:
         self._jobs: deque[Future[None]] = deque()  # of the thread, which alone uses the signals until they are done
         self._thread = None
         if across_hosts is not None and members:
-            self._thread = ThreadRunner("the sum of this host's gradients", longest_s=3 * patience.timeout_s)
+            self._thread = ThreadRunner("the sum of this host's gradients", longest_s=3 * timeout.timeout_s)
 
     def start(self, index: int) -> None:
         if self._thread is not None:

@@ -19,7 +19,7 @@ import torch.distributed as dist
 
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.world import World
-from pipeline.replicas.all_reduce import BucketSpec, GroupSum, Patience
+from pipeline.replicas.all_reduce import BucketSpec, GroupSum, Timeout
 from pipeline.replicas.host_reduce.all_reduce import HostAllReduce, bucket_offsets
 from pipeline.replicas.host_reduce.signals import Member, create_pipe, open_pipe
 from pipeline.transport.shared_memory import Handle, SharedMemoryUnavailable, attach, create, log_fallback
@@ -81,7 +81,7 @@ class HostRendezvous:
         host = f"{world.host} {socket.gethostname()}"  # hosts of a cluster file stay apart, even on one machine
         return HostRendezvous(world.rank, stage, host, gather, world.group, enabled)
 
-    def connect(self, specs: Sequence[BucketSpec], patience: Patience, *, on_cpu: bool = True) -> HostAllReduce | None:
+    def connect(self, specs: Sequence[BucketSpec], timeout: Timeout, *, on_cpu: bool = True) -> HostAllReduce | None:
         """Return the all-reduce of these buckets, or None if it has to use torch.distributed. All ranks call it."""
         layout = [len(specs), bucket_offsets(specs)[-1]]
         offer = Offer(self.stage, self.host, self.enabled and on_cpu and bool(specs), layout)
@@ -98,7 +98,7 @@ class HostRendezvous:
             for stage, hosts in stages.items()
             if not any(rank in problems for ranks in hosts for rank in ranks)
         }
-        across_hosts = self._connect_hosts(stages, patience)
+        across_hosts = self._connect_hosts(stages, timeout)
         if self.stage not in stages:
             for member in members.values():
                 member.close()
@@ -106,7 +106,7 @@ class HostRendezvous:
         sizes = [len(ranks) for ranks in stages[self.stage]]
         return HostAllReduce(
             specs, self.rank, members, owners=min(sizes), replicas=sum(sizes), across_hosts=across_hosts,
-            patience=patience,
+            timeout=timeout,
         )  # fmt: skip
 
     def _share(self, local: Sequence[int], nbytes: int, members: dict[int, Member]) -> dict[int, str]:
@@ -129,12 +129,12 @@ class HostRendezvous:
             problem = str(error)
         return {rank: each for rank, each in enumerate(self.gather(problem)) if each}
 
-    def _connect_hosts(self, stages: Mapping[int, Hosts], patience: Patience) -> GroupSum | None:
+    def _connect_hosts(self, stages: Mapping[int, Hosts], timeout: Timeout) -> GroupSum | None:
         """Create a group for the owners of each chunk on several hosts; return this rank's, if it has one."""
         own = None
         for hosts in stages.values():
             for owners in zip(*hosts, strict=False) if len(hosts) > 1 else ():
                 group = self.new_group(sorted(owners))
                 if self.rank in owners:
-                    own = GroupSum(group, patience)
+                    own = GroupSum(group, timeout)
         return own

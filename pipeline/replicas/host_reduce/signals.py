@@ -17,7 +17,7 @@ from io import FileIO
 from time import monotonic
 from typing import NamedTuple
 
-from pipeline.replicas.all_reduce import Patience
+from pipeline.replicas.all_reduce import Timeout
 from pipeline.transport.shared_memory import Segment, SharedMemoryUnavailable
 
 _SIGNAL = struct.Struct("=II")  # the sender's rank and the kind; a write this short is atomic
@@ -75,8 +75,8 @@ class Signals:
     Whatever waits raises `PeerLost` if the awaited member has ended, and `PeerOverdue` after the timeout.
     """
 
-    def __init__(self, rank: int, members: Mapping[int, Member], patience: Patience) -> None:
-        self._rank, self._members, self._patience = rank, members, patience
+    def __init__(self, rank: int, members: Mapping[int, Member], timeout: Timeout) -> None:
+        self._rank, self._members, self._timeout = rank, members, timeout
         self._inbox = members[rank].pipe
         self._received = Counter[tuple[int, int]]()
         self._poll = select.poll()
@@ -110,13 +110,13 @@ class Signals:
             self._received.update(_SIGNAL.iter_unpack(os.read(self._inbox.fileno(), _READ_BYTES)))
 
     def _wait_until_none(self, awaited: Callable[[], list[int]], *, check_s: float) -> None:
-        deadline = monotonic() + self._patience.timeout_s
+        deadline = monotonic() + self._timeout.timeout_s
         while ranks := awaited():
             if self._poll.poll(check_s * 1e3):
                 self._receive()
                 continue
             ended = [rank for rank in ranks if not self._members[rank].segment.owner_is_alive()]
             if ended and not self._poll.poll(0):  # a member may end right after its last signal
-                raise self._patience.lost(f"rank {ended[0]} has ended")
+                raise self._timeout.lost(f"rank {ended[0]} has ended")
             if not ended and monotonic() > deadline:
-                raise self._patience.overdue(f"no answer from rank {', '.join(map(str, ranks))}")
+                raise self._timeout.overdue(f"no answer from rank {', '.join(map(str, ranks))}")

@@ -50,7 +50,7 @@ from pipeline.models.profiler import (
     tied_size,
 )
 from pipeline.models.replay.cut import CutModel
-from pipeline.replicas.all_reduce import Patience
+from pipeline.replicas.all_reduce import Timeout
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.reducer import DEFAULT_BUCKET_BYTES, GradientReducer
@@ -242,7 +242,7 @@ def _allreduce_bandwidth(rank_groups: Sequence[Sequence[int]], world: World, *, 
     first = next((ranks[0] for ranks in rank_groups if world.rank in ranks), world.rank)
     rendezvous = HostRendezvous.of(world, stage=first, enabled=shared_memory)
     if world.rank not in groups:
-        rendezvous.connect([], Patience(world.timeout_s, "no replicas"))
+        rendezvous.connect([], Timeout(world.timeout_s, "no replicas"))
         return None
     buckets = [torch.zeros(DEFAULT_BUCKET_BYTES // 4) for _ in range(BUCKETS)]
     weights = Weights([("", torch.nn.ParameterList(buckets))])

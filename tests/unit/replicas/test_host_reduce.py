@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import nn
 
 from pipeline.errors import PeerLost, PeerOverdue, UserError
-from pipeline.replicas.all_reduce import BucketSpec, Patience
+from pipeline.replicas.all_reduce import BucketSpec, Timeout
 from pipeline.replicas.host_reduce import rendezvous
 from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.reducer import GradientReducer
@@ -28,7 +28,7 @@ from pipeline.transport.shared_memory import SharedMemoryUnavailable
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="segments need Linux")
 
-PATIENCE = Patience(60.0, "the others")
+TIMEOUT = Timeout(60.0, "the others")
 SPECS = [BucketSpec(300_001, torch.float32), BucketSpec(3, torch.bfloat16), BucketSpec(70, torch.float64)]
 
 
@@ -63,8 +63,8 @@ class Job:
         with ThreadPoolExecutor(len(self.hosts)) as pool:
             return list(pool.map(work, range(len(self.hosts))))
 
-    def connect(self, specs=SPECS, patience=PATIENCE):
-        return self.run(lambda rank: self.rendezvous(rank).connect(specs, patience))
+    def connect(self, specs=SPECS, timeout=TIMEOUT):
+        return self.run(lambda rank: self.rendezvous(rank).connect(specs, timeout))
 
 
 def values_of(rank, update):
@@ -148,14 +148,14 @@ def test_closing_frees_the_segments():
 
 
 def test_a_replica_that_has_ended_is_noticed_long_before_the_timeout():
-    survivor, other = Job("aa").connect(patience=Patience(600.0, "the others"))
+    survivor, other = Job("aa").connect(timeout=Timeout(600.0, "the others"))
     other.close()
     with pytest.raises(PeerLost, match="gradients of the others will not come: rank 1 has ended"):
         average(survivor, values_of(0, 0))
 
 
 def test_a_silent_replica_is_waited_for_asleep_and_named_at_the_deadline():
-    survivor, _silent = Job("aa").connect([BucketSpec(4, torch.float32)], Patience(0.3, "the others"))
+    survivor, _silent = Job("aa").connect([BucketSpec(4, torch.float32)], Timeout(0.3, "the others"))
     started = time.thread_time()
     with pytest.raises(PeerOverdue, match=r"waited 0.3 s for the gradients of the others: no answer from rank 1"):
         average(survivor, [torch.ones(4)])

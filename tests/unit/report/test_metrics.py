@@ -26,6 +26,8 @@ pytestmark = pytest.mark.forkable
 
 def test_log_lines_match_sdpipe_exactly() -> None:
     assert training_line(100, 390) == "Training 100 epoch, each epoch runs 390 iteration"
+    assert training_line(12, 64, sdpipe=False) == "Training for 12 epochs of 64 batches"
+    assert training_line(1, 1, sdpipe=False) == "Training for 1 epoch of 1 batch"
     resnet, bert = Classification().wording, BertPretraining().wording
     said = resnet.train.format(epoch=3, loss=1.23456, acc=0.5, lr=0.01, seconds=12.34567)
     assert said == "3 TRAIN loss 1.2346 acc 0.5000 lr 1.00e-02, time 12.3457"

@@ -240,6 +240,6 @@ def test_summary_reports_synchronisation_statistics() -> None:
     mixed = [dataclasses.replace(report, mixing=mixing, seconds=10.0) for report in reports()]
     assert mixing_text(mixed) == (
         "groups of 3.70 on average (10.0% of 1, 90.0% of 4); 5.0% of the time spent waiting for them; "
-        "7.6 MB of numbers sent in 8 MB; lost meanwhile: pipeline 2"
+        "8 MB sent, of which 7.6 MB is tensor data; lost meanwhile: pipeline 2"
     )
     assert mixing_text(reports()) == ""

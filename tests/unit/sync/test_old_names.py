@@ -114,22 +114,23 @@ def test_mixins_keep_their_order() -> None:
 
 
 def test_attributes_set_outside_a_class_body_count() -> None:
-    instance = PartialReduce()
-    instance.even = True
+    instance = ring(DPsgd)
+    instance.joins = True
+    assert loaded(instance).requests_own_group
 
     class Late(BaseSynchroniser): ...
 
     Late.even = True
 
     @dataclass(frozen=True)
-    class Frozen(BaseSynchroniser):
+    class Frozen(PartialReduce):
         even: bool = False
 
     @dataclass
     class WithField(GradientSynchroniser):
         remembers: frozenset[str] = field(default=frozenset())
 
-    assert all(loaded(sync).equal_batches for sync in (instance, Late(), Frozen(even=True)))
+    assert all(loaded(sync).equal_batches for sync in (Late(), Frozen(even=True)))
     assert loaded(WithField(frozenset({ERROR}))).per_replica_keys == {ERROR}
 
 
