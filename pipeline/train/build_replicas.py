@@ -186,11 +186,11 @@ def _elastic(
 
 
 def _make_health(
-    plan: RunPlan, sync: FullSynchroniser, vector: StageVector, collectives: ElasticCollectives
+    plan: RunPlan, sync: BaseSynchroniser, vector: StageVector, collectives: ElasticCollectives
 ) -> ReplicaHealth:
     """Return the checks of this replica; none where gradients reach servers before they can be checked."""
     settings, world = plan.settings, collectives.world
-    if settings.nan == "off" or not is_elastic(settings.synchroniser) or sync.sends_early or sync.updates_elsewhere:
+    if settings.nan == "off" or not is_elastic(settings.synchroniser) or sync.overlaps_push or sync.server_side_optimizer:
         return NO_CHECKS
     name = f"stage {world.stage} of pipeline {world.pipeline}"
     return ReplicaHealth(collectives.elastic_group.client, weights=vector.weights, name=name)
