@@ -190,7 +190,12 @@ def _make_health(
 ) -> ReplicaHealth:
     """Return the checks of this replica; none where gradients reach servers before they can be checked."""
     settings, world = plan.settings, collectives.world
-    if settings.nan == "off" or not is_elastic(settings.synchroniser) or sync.overlaps_push or sync.server_side_optimizer:
+    if (
+        settings.nan == "off"
+        or not is_elastic(settings.synchroniser)
+        or sync.overlaps_push
+        or sync.server_side_optimizer
+    ):
         return NO_CHECKS
     name = f"stage {world.stage} of pipeline {world.pipeline}"
     return ReplicaHealth(collectives.elastic_group.client, weights=vector.weights, name=name)

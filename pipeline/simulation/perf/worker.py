@@ -16,7 +16,7 @@ from math import exp
 from operator import add
 from statistics import NormalDist, fmean
 from types import SimpleNamespace
-from typing import Protocol
+from typing import Protocol, cast
 
 import torch
 from torch import Tensor
@@ -199,7 +199,9 @@ class TimedWorker(VirtualWorker):
 
     def _make_sync(self) -> BaseSynchroniser:
         sync = super()._make_sync()
-        return MemoizedSynchroniser(sync, self.place.stage, self.run.said) if self.job.alike else sync
+        if not self.job.alike:
+            return sync
+        return cast(BaseSynchroniser, MemoizedSynchroniser(sync, self.place.stage, self.run.said))
 
     def now(self) -> float:
         return self._engine.now
