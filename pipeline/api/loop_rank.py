@@ -144,7 +144,7 @@ class LoopRank:
         stage = self.trainer.stage
         owners = {tie.owner_name: tie.owner for tie in stage.ties if not tie.frozen}
         for loan in (loan for loan in stage.borrowed if loan.owner_name in owners):
-            release(loan.leaf, f"{loan.owner_name} is on stage {owners[loan.owner_name]}")
+            release(loan.leaf, f"{loan.owner_name} is on stage {owners[loan.owner_name]}", stage.device)
 
     def agree(self, action: str, *, rebuild: bool = False) -> bool:
         """Wait until all live ranks are about to take this action, such as "save", or have exported.

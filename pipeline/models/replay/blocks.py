@@ -151,7 +151,7 @@ class Instance(ModuleTree):
                 home = self.homes.get(name)
                 if home is not None and home.tensor is not None and home.identity not in done:
                     done.add(home.identity)
-                    release(home.tensor, f"{name} is on stage {stages[block]}")
+                    release(home.tensor, f"{name} is on stage {stages[block]}", device)
         own = tuple(f"{path}." for block in self._built for path in self.plan.contents[block].units)
         counters = {name: tensor for name, tensor in held_tensors(self.model) if name in self.plan.counters}
         used = {id(tensor) for name, tensor in counters.items() if name.startswith(own)}

@@ -7,8 +7,10 @@ change in place does nothing, since the script makes the same change on the stag
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from contextvars import ContextVar
+from types import FrameType
 from typing import Any
 
 import torch
@@ -36,6 +38,7 @@ class Released(Tensor):
     """A tensor without values; `_location` is as in "head.weight is on stage 1"."""
 
     _location: str
+    _stage_device: torch.device | None = None
     _own_class: type[Tensor]
 
     @classmethod
@@ -67,14 +70,18 @@ class ReleasedParameter(Released, nn.Parameter):
     """A released parameter."""
 
 
-def release(tensor: Tensor, location: str) -> Tensor:
-    """Free a tensor's memory and make it `Released`, in place; return it."""
+def release(tensor: Tensor, location: str, stage_device: torch.device | None = None) -> Tensor:
+    """Free a tensor's memory and make it `Released`, in place; return it.
+
+    Args:
+        stage_device: what a model's `device` property answers if it looks at this tensor.
+    """
     if not isinstance(tensor, Released):
         tensor.grad = None
         set_value(tensor, torch.empty(tensor.shape, dtype=tensor.dtype, device="meta"))
         vars(tensor)["_own_class"] = type(tensor)
         tensor.__class__ = ReleasedParameter if isinstance(tensor, nn.Parameter) else Released
-    vars(tensor)["_location"] = location
+    vars(tensor).update(_location=location, _stage_device=stage_device)
     return tensor
 
 
@@ -82,6 +89,7 @@ def give_value(tensor: Tensor, value: Tensor) -> None:
     """Make `value` the memory of a tensor, which may be released or on the meta device."""
     if isinstance(tensor, Released):
         del vars(tensor)["_location"]
+        vars(tensor).pop("_stage_device", None)
         tensor.__class__ = vars(tensor).pop("_own_class")
     set_value(tensor, value)
 
@@ -90,6 +98,8 @@ def _call(function: Any, name: str, args: Any, kwargs: Any) -> Any:
     tensors = tensors_in((kwargs.get("out"), args, kwargs))
     source, first = next(each for each in tensors if isinstance(each, Released)), tensors[0]
     device = FORWARD_DEVICE.get()
+    if device is None and name == "device" and _in_device_property():
+        device = source._stage_device
     if name in METADATA or (name in FIRST_ARGUMENT_ONLY and not isinstance(first, Released)):
         if device is not None:
             args = tree_map_only(Released, lambda each: placeholder(each.shape, each.dtype, device), args)
@@ -109,6 +119,19 @@ def _call(function: Any, name: str, args: Any, kwargs: Any) -> Any:
     except (NotImplementedError, RuntimeError, TypeError) as error:
         raise _no_value(source) from error
     return tree_map_only(Tensor, lambda each: _derived(each, source), result)
+
+
+def _in_device_property() -> bool:
+    """Return whether a model's `device` property asks. It takes its first parameter's for that of the whole model.
+
+    transformers reads it in `train` and `eval`, and scripts move their batches to it.
+    """
+    frame: FrameType | None = sys._getframe(3)  # the caller of `Tensor.device`
+    for _ in range(2):  # the property may use a generator or a helper
+        if frame is None or frame.f_code.co_name == "device":
+            break
+        frame = frame.f_back
+    return frame is not None and frame.f_code.co_name == "device"
 
 
 def _derived(result: Tensor, source: Released) -> Tensor:

@@ -94,3 +94,13 @@ def test_a_weight_that_gets_a_value_again_is_an_ordinary_parameter_with_its_hook
     give_value(release(weight, "elsewhere"), torch.zeros(2))
     weight.sum().backward()
     assert type(weight) is nn.Parameter and not vars(weight) and weight.grad.tolist() == [3, 3]
+
+
+def test_a_loaded_model_whose_first_weight_is_elsewhere_has_the_stages_device_and_changes_its_mode(tmp_path):
+    hf = pytest.importorskip("transformers")
+    hf.GPT2LMHeadModel(hf.GPT2Config(n_layer=1, n_embd=8, n_head=2, vocab_size=9)).save_pretrained(tmp_path)
+    model = hf.AutoModelForCausalLM.from_pretrained(tmp_path)
+    first = release(next(model.parameters()), "transformer.wte.weight is on stage 0", torch.device("cpu"))
+    assert model.device == torch.device("cpu")
+    assert first.is_meta and first.device == torch.device("meta")
+    assert model.train().training and not model.eval().training
