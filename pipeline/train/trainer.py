@@ -129,6 +129,8 @@ class Trainer:
         except (CoordinatorLost, TooFewReplicas):
             self.checkpoints.save_emergency()
             raise
+        finally:
+            self.hooks.inputs = self._supplied = None  # ends the loader processes, which a script would else keep
         replicas.close()
 
     def train_segment(self, assignment: BatchAssignment) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import multiprocessing
 import shutil
 from collections import Counter
 from fractions import Fraction
@@ -100,9 +101,10 @@ def test_a_last_batch_with_fewer_samples_than_micro_batches_is_trained(size, opt
 
 
 @pytest.mark.integration
-def test_loader_processes_pass_over_empty_micro_batches():
+def test_loader_processes_pass_over_empty_micro_batches_and_end_with_the_run():
     alone, with_workers = Net(), Net()
     assert heturun.fit(with_workers, samples(9), epochs=2, workers=1, **SGD).steps == 4
+    assert not multiprocessing.active_children()
     heturun.fit(alone, samples(9), epochs=2, microbatches=1, **SGD)
     assert_same(with_workers.state_dict(), alone.state_dict())
 

@@ -30,6 +30,8 @@ class Replica:
     def __init__(self, folder, gpu, *, unusable="", timeout_s=60.0):
         self.rank, self.gpu, self.timeout_s = int(os.environ["RANK"]), gpu, timeout_s
         self.device = torch.device("cuda", self.rank) if gpu else torch.device("cpu")
+        if gpu:
+            torch.cuda.set_device(self.device)  # as a worker does
         self.p2p = TcpCommunicator(self.rank, b"0123456789abcdef", timeout_s=timeout_s)
         self.store = dist.FileStore(str(folder / "store"), -1)
         self.store.set(str(self.rank), self.p2p.address)
