@@ -57,6 +57,18 @@ def seed_global_generators() -> None:
         torch.cuda.manual_seed_all(0)
 
 
+@pytest.fixture(autouse=True)
+def forget_the_job() -> Iterator[None]:
+    """Disconnect the process's progress board from the store or the launcher that a test has joined."""
+    yield
+    if (progress := sys.modules.get("pipeline.cluster.progress")) is not None:
+        from pipeline.core.startup import listen_to_progress
+
+        listen_to_progress(lambda phase: None)
+        with (board := progress.BOARD).opening:
+            board.rank, board.size, board.values, board.reach = 0, 1, None, lambda: None
+
+
 def data_directory() -> Path:
     """Return the directory of the real data sets: $HETURUN_TEST_DATA, or shared/data beside the checkout."""
     return Path(os.environ.get("HETURUN_TEST_DATA", ROOT.parent / "shared" / "data"))
