@@ -47,32 +47,31 @@ class Rows:
 
     def numbers(self, count: int = -1) -> set[float]:
         """Return the numbers and the values of the scalar tensors, except those in lists with `count` entries."""
+        return set(self._numbers_in(self._tree, count))
 
-        def found(node: Node) -> Iterator[float]:
-            if isinstance(node, int | float):
-                yield node
-            elif _kind(node) == "tensor" and not self._tensors[node[1]].dim():
-                yield self._tensors[node[1]].item()
-            elif isinstance(node, list) and not self._is_per_sample(node, count):
-                for child in node[2:]:
-                    yield from found(child)
-
-        return set(found(self._tree))
+    def _numbers_in(self, node: Node, count: int) -> Iterator[float]:
+        if isinstance(node, int | float):
+            yield node
+        elif _kind(node) == "tensor" and not self._tensors[node[1]].dim():
+            yield self._tensors[node[1]].item()
+        elif isinstance(node, list) and not self._is_per_sample(node, count):
+            for child in node[2:]:
+                yield from self._numbers_in(child, count)
 
     def select(self, count: int, rows: slice | list[int]) -> Any:
         """Return the batch of some of the `count` samples."""
         tensors = list(self._tensors)
+        return rebuild(self._selected(self._tree, count, rows, tensors), tensors.__getitem__, self._known)
 
-        def selected(node: Node) -> Node:
-            if not isinstance(node, list):
-                return node
-            if node[0] == "tensor" and tensors[node[1]].dim():
-                tensors[node[1]] = tensors[node[1]][rows]
-            if self._is_per_sample(node, count):
-                return [*node[:2], *(node[2:][rows] if isinstance(rows, slice) else (node[2 + row] for row in rows))]
-            return [*node[:2], *map(selected, node[2:])]
-
-        return rebuild(selected(self._tree), tensors.__getitem__, self._known)
+    def _selected(self, node: Node, count: int, rows: slice | list[int], tensors: list[Any]) -> Node:
+        """Return the node of these rows, and replace its `tensors` with theirs."""
+        if not isinstance(node, list):
+            return node
+        if node[0] == "tensor" and tensors[node[1]].dim():
+            tensors[node[1]] = tensors[node[1]][rows]
+        if self._is_per_sample(node, count):
+            return [*node[:2], *(node[2:][rows] if isinstance(rows, slice) else (node[2 + row] for row in rows))]
+        return [*node[:2], *(self._selected(child, count, rows, tensors) for child in node[2:])]
 
     def _is_record(self, node: Node) -> bool:
         """Whether a tensor is a field of the batch itself, as in (input, label), so that its rows are the samples."""

@@ -181,44 +181,50 @@ _VALUES: Mapping[str, Callable[[Any, list[Any]], Any]] = {
 
 def rebuild(tree: Node, tensor_at: Callable[[int], Tensor], known: Known) -> Any:
     """Return the batch that `tree` describes, with the tensors that `tensor_at` gives for their indices."""
-    ancestors: list[Any] = []
+    return _Builder(tensor_at, known).build(tree)
 
-    def build(node: Node) -> Any:
+
+class _Builder:
+    """Not closures, which would refer to each other and keep the tensors until a garbage collection."""
+
+    def __init__(self, tensor_at: Callable[[int], Tensor], known: Known) -> None:
+        self._tensor_at, self._known = tensor_at, known
+        self._ancestors: list[Any] = []
+
+    def build(self, node: Node) -> Any:
         if not isinstance(node, list):
             return node
         kind, detail, *children = node
         if kind == "tensor":
-            return tensor_at(detail)
+            return self._tensor_at(detail)
         if kind in ("ancestor", "constant"):
-            return (ancestors if kind == "ancestor" else known.constants)[detail]
-        if kind in ("object", "member") and detail not in known.classes:
+            return (self._ancestors if kind == "ancestor" else self._known.constants)[detail]
+        if kind in ("object", "member") and detail not in self._known.classes:
             raise UserError(f"the first stage's batch holds a {detail}, but this stage's first did not; give example=")
         if kind == "object":
-            return instance(known.classes[detail], *children)
-        items = [build(child) for child in children]
+            return self._instance(self._known.classes[detail], *children)
+        items = [self.build(child) for child in children]
         if kind == "item":
-            return build(detail), items[0]
+            return self.build(detail), items[0]
         if kind == "member":
-            return known.classes[detail](items[0])
+            return self._known.classes[detail](items[0])
         return _SEQUENCES[kind](items) if kind in _SEQUENCES else _VALUES[kind](detail, items)
 
-    def instance(kind: Any, contents: Node, attributes: Node) -> Any:
+    def _instance(self, kind: Any, contents: Node, attributes: Node) -> Any:
         base = _base(kind)
-        ancestors.append(base.__new__(kind))
+        self._ancestors.append(base.__new__(kind))
         if base is tuple:
-            ancestors[-1] = tuple.__new__(kind, build(contents))
-        made = ancestors[-1]
+            self._ancestors[-1] = tuple.__new__(kind, self.build(contents))
+        made = self._ancestors[-1]
         if base is list:
-            list.extend(made, build(contents))
-        for key, value in build(contents).items() if issubclass(base, dict) else ():
+            list.extend(made, self.build(contents))
+        for key, value in self.build(contents).items() if issubclass(base, dict) else ():
             base.__setitem__(made, key, value)
         if attributes is None:
             made.__dict__ = made
-        for name, value in (build(attributes) or {}).items():
+        for name, value in (self.build(attributes) or {}).items():
             if isinstance(getattr(kind, name, None), MemberDescriptorType):
                 object.__setattr__(made, name, value)
             else:
                 vars(made)[name] = value
-        return ancestors.pop()
-
-    return build(tree)
+        return self._ancestors.pop()

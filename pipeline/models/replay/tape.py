@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -34,27 +35,24 @@ def describe(
         on_tensor: describes any other tensor.
         classes: collects the classes of the containers.
     """
-
-    def walk(value: Any) -> Description:
-        kind = type(value)
-        if kind in _SCALARS:
-            return value
-        if id(value) in known:
-            return known[id(value)]
-        if isinstance(value, Tensor):
-            return on_tensor(value)
-        if kind in _KINDS:
-            return [_KINDS[kind], *map(walk, value)]
-        if kind is torch.dtype:
-            return ["dtype", dtype_name(value)]
-        name = f"{kind.__module__}.{kind.__qualname__}"
-        if isinstance(value, tuple | dict) or dataclasses.is_dataclass(value):
-            classes.setdefault(name, kind)
-            items = value if isinstance(value, tuple) else (value if isinstance(value, dict) else vars(value)).items()
-            return ["object", name, *map(walk, items)]
-        return ["opaque", name]
-
-    return walk(value)
+    kind = type(value)
+    if kind in _SCALARS:
+        return value
+    if id(value) in known:
+        return known[id(value)]
+    if isinstance(value, Tensor):
+        return on_tensor(value)
+    walk = partial(describe, known=known, on_tensor=on_tensor, classes=classes)
+    if kind in _KINDS:
+        return [_KINDS[kind], *map(walk, value)]
+    if kind is torch.dtype:
+        return ["dtype", dtype_name(value)]
+    name = f"{kind.__module__}.{kind.__qualname__}"
+    if isinstance(value, tuple | dict) or dataclasses.is_dataclass(value):
+        classes.setdefault(name, kind)
+        items = value if isinstance(value, tuple) else (value if isinstance(value, dict) else vars(value)).items()
+        return ["object", name, *map(walk, items)]
+    return ["opaque", name]
 
 
 def rebuild(description: Description, on_leaf: Callable[[list[Any]], Any], classes: Mapping[str, type]) -> Any:

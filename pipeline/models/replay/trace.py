@@ -222,7 +222,7 @@ class Tracer(Run):
                 self._forbid(self._source_of(tensor), _CUSTOM)
             if tensor in self._origins:
                 self._read_result(tensor)
-        region = checkpoint_region()
+        region = None if name == "requires_grad" else checkpoint_region()  # which asks that of its arguments first
         if region is not None:  # its backward runs all of it again
             self._plan.recomputes = True
             self._forbid(self._regions.setdefault(region, self._position), "torch.utils.checkpoint spans them")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 from dataclasses import replace
 
 import pytest
@@ -136,3 +137,21 @@ def test_a_kept_reference_to_a_parameter_has_the_stashed_version():
         return train(job)
 
     torch.testing.assert_close(trained(Kept), trained(nn.Linear), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("name", ["llama", "unet"])
+def test_a_forward_leaves_no_tensor_to_the_garbage_collector(name):
+    layered = make_job(name, "1f1b")[2].model
+    with layered.scratch(torch.device("cpu")) as blocks:
+        tensors = layered.sample(2)
+        for block in blocks:
+            block(*tensors)  # the first call may import modules
+            gc.collect()
+            gc.set_debug(gc.DEBUG_SAVEALL)
+            try:
+                tensors = block(*tensors)
+                gc.collect()
+                assert not [each.shape for each in gc.garbage if type(each) is torch.Tensor]
+            finally:
+                gc.set_debug(0)
+                gc.garbage.clear()
