@@ -28,7 +28,7 @@ from pipeline.core.host_data import is_host_data
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs, pack, to_outputs, unpack, writable
 from pipeline.models.global_rng import kept_generators
-from pipeline.models.layered import LayeredModel, Tensors
+from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.models.memory_tracker import LiveBytes, peak_allocated_bytes
 from pipeline.models.profile_file import BlockCost, Conditions, Profile, TiedSize, profile_of, read_profile_file
 from pipeline.models.shared import shared_parameters
@@ -97,29 +97,46 @@ def profile_blocks(
     """
     if batch < 1 or repeats < 1:
         raise ValueError(f"a profile needs a batch and repeats of at least 1; got {batch} and {repeats}")
-    device, costs = torch.device(device), list[BlockCost]()
+    device = torch.device(device)
     clock = _synchronised_clock(clock, device)
+
+    def measure(
+        block: Block, built: nn.Module, module: nn.Module, tensors: Tensors, finish: Callable[[Tensors], Tensor] | None
+    ) -> tuple[Tensors, BlockCost]:
+        once = partial(_once, module, tensors, clock, autocast, finish)
+        memory = partial(_memory, module, tensors, autocast, finish)
+        kept, more = memory()
+        copied = _bytes(tensors)  # `_memory` works on a copy of the inputs
+        outputs, forward_s, backward_s = _median_of(once, repeats=repeats, warmup=warmup)
+        if kernels:  # after the warm-up, which selects them
+            more = max(more, peak_allocated_bytes(memory, device) - kept - copied)
+        named = ((block.prefix + name, each) for name, each in built.named_parameters())
+        owned = {name: each for name, each in named if name not in model.ties}
+        update_s = 0.0 if make_step is None else _update_s(owned, make_step, clock, repeats=repeats)
+        sizes = _sizes(block.name, module, outputs, kept, more)
+        return outputs, replace(sizes, forward_s=forward_s, backward_s=backward_s, update_s=update_s)
+
     with kept_generators(device), model.scratch(device) as blocks:
-        tensors = _sample(model, batch, device)
-        for index, built in enumerate(blocks):
-            block, module = model.blocks[index], _AsAStage(model, index, built).train()
-            if (earlier := model.repeated_block(index)) is not None:
-                tensors, cost = _repeat(costs[earlier], block.name, module, tensors, autocast)
-                costs.append(cost)
-                continue
-            finish = loss if index == len(model.blocks) - 1 else None
-            once = partial(_once, module, tensors, clock, autocast, finish)
-            memory = partial(_memory, module, tensors, autocast, finish)
-            kept, more = memory()
-            copied = _bytes(tensors)  # `_memory` works on a copy of the inputs
-            tensors, forward_s, backward_s = _median_of(once, repeats=repeats, warmup=warmup)
-            if kernels:  # after the warm-up, which selects them
-                more = max(more, peak_allocated_bytes(memory, device) - kept - copied)
-            named = ((block.prefix + name, each) for name, each in built.named_parameters())
-            owned = {name: each for name, each in named if name not in model.ties}
-            update_s = 0.0 if make_step is None else _update_s(owned, make_step, clock, repeats=repeats)
-            sizes = _sizes(block.name, module, tensors, kept, more)
-            costs.append(replace(sizes, forward_s=forward_s, backward_s=backward_s, update_s=update_s))
+        return _measure_blocks(model, blocks, _sample(model, batch, device), autocast, loss, measure)
+
+
+def _measure_blocks(
+    model: LayeredModel,
+    blocks: Iterable[nn.Module],
+    tensors: Tensors,
+    autocast: torch.dtype | None,
+    loss: Callable[[Tensors], Tensor] | None,
+    measure: Callable[..., tuple[Tensors, BlockCost]],
+) -> list[BlockCost]:
+    """Pass `tensors` through the blocks; `measure` gives the outputs and cost of each that repeats no earlier one."""
+    costs: list[BlockCost] = []
+    for index, built in enumerate(blocks):
+        block, module = model.blocks[index], _AsAStage(model, index, built).train()
+        if (earlier := model.repeated_block(index)) is not None:
+            tensors, cost = _repeat(costs[earlier], block.name, module, tensors, autocast)
+        else:
+            tensors, cost = measure(block, built, module, tensors, loss if index == len(model.blocks) - 1 else None)
+        costs.append(cost)
     return costs
 
 
@@ -226,18 +243,14 @@ def _sizes_of_blocks(
     autocast: torch.dtype | None,
     loss: Callable[[Tensors], Tensor] | None,
 ) -> list[BlockCost]:
-    costs: list[BlockCost] = []
-    for index, built in enumerate(blocks):
-        block, module = model.blocks[index], _AsAStage(model, index, built).train()
-        if (earlier := model.repeated_block(index)) is not None:
-            tensors, cost = _repeat(costs[earlier], block.name, module, tensors, autocast)
-            costs.append(cost)
-            continue
-        finish = loss if index == len(model.blocks) - 1 else None
-        kept, more = _memory(module, tensors, autocast, finish)
-        tensors = _as_leaves(_forward(module, _as_leaves(tensors), autocast, None)[0])
-        costs.append(_sizes(block.name, module, tensors, kept, more))
-    return costs
+    def measure(
+        block: Block, _: nn.Module, module: nn.Module, inputs: Tensors, finish: Callable[[Tensors], Tensor] | None
+    ) -> tuple[Tensors, BlockCost]:
+        kept, more = _memory(module, inputs, autocast, finish)
+        outputs = _as_leaves(_forward(module, _as_leaves(inputs), autocast, None)[0])
+        return outputs, _sizes(block.name, module, outputs, kept, more)
+
+    return _measure_blocks(model, blocks, tensors, autocast, loss, measure)
 
 
 def guessed_sizes(model: LayeredModel, *, batch: int) -> list[BlockCost]:
