@@ -20,7 +20,7 @@ from pipeline.api.final_weights import Weights, collect_weights, put_weights, st
 from pipeline.api.initial_weights import share_initial_weights
 from pipeline.api.job import join_job, report_uncaught_errors
 from pipeline.api.options import Options, resolve_options
-from pipeline.api.own_module import lent
+from pipeline.api.own_module import set_up_module
 from pipeline.api.result import Result
 from pipeline.api.task import make_task
 from pipeline.cluster.world import World
@@ -116,7 +116,10 @@ def _fit(
     """Make the task and train it, and leave the module and the random generators in order however that ends."""
     set_up_device(settings, world)
     module, on_meta = _module_of(model), is_on_meta(model)
-    with kept_generators(world.device), ExitStack() if module is None else lent(module, world.device) as cleanup:
+    with (
+        kept_generators(world.device),
+        ExitStack() if module is None else set_up_module(module, world.device) as cleanup,
+    ):
         task = replace(task_of(), optimizer=optimizer)
         if isinstance(task.model, CutModel):
             cleanup.enter_context(task.model.recipe.cleanup)

@@ -97,7 +97,10 @@ class LoopRank:
 
     def _note_parameters(self) -> None:
         self._parameters = {each: each.requires_grad for each in self._model.parameters()}  # whether each is trained
-        self._optimised = sum(len(group["params"]) for group in self._optimizer.optimizer.param_groups)
+        self._optimised = self._count_optimised()
+
+    def _count_optimised(self) -> int:
+        return sum(len(group["params"]) for group in self._optimizer.optimizer.param_groups)
 
     def before_step(self) -> None:
         """Agree on a step, and follow the loop if it has unfrozen, added or replaced parameters since the last one.
@@ -105,7 +108,7 @@ class LoopRank:
         Raises:
             UserError: it has done so where the stages cannot be built again.
         """
-        if self._optimised != sum(len(group["params"]) for group in self._optimizer.optimizer.param_groups):
+        if self._optimised != self._count_optimised():
             self._optimizer.find_parameters()
         known = self._parameters
         changed = [

@@ -15,8 +15,8 @@ from pipeline.models.tensor_access import keeping_views
 
 
 @contextmanager
-def lent(model: nn.Module, device: torch.device) -> Iterator[ExitStack]:
-    """Lend a module to a run on `device`, in training mode; yield the stack on which the run's clean-up goes.
+def set_up_module(model: nn.Module, device: torch.device) -> Iterator[ExitStack]:
+    """Prepare a module for a run on `device`, in training mode; yield the stack on which the run's clean-up goes.
 
     However the run ends, the module then has its modes, devices and gradients again, and every weight that is not
     released has memory of its own.
