@@ -48,7 +48,7 @@ def classification(settings: Settings, splits: datasets.Splits) -> Task:
         image_size=side,
         **settings.model_options,
     )
-    return replace(task, photos=settings.dataset in datasets.PHOTOS)
+    return replace(task, imagenet_style=settings.dataset in datasets.PHOTOS)
 
 
 def main() -> None:

@@ -25,13 +25,13 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
 from pipeline.core.trace import kind  # noqa: E402
+from pipeline.report.recording import read_recordings  # noqa: E402
 from pipeline.schedules.config import ScheduleConfig  # noqa: E402
 from pipeline.schedules.launch_order import NOMINAL_COST  # noqa: E402
 from pipeline.schedules.orders import SCHEDULES  # noqa: E402
 from pipeline.schedules.pipeline_spec import PipelineSpec  # noqa: E402
 from pipeline.schedules.program import program  # noqa: E402
 from pipeline.schedules.validator import simulate  # noqa: E402
-from pipeline.timelines.recording import read_recordings  # noqa: E402
 
 FLUSHED = [name for name, schedule in SCHEDULES.items() if schedule.flushes]
 LIMIT_S = 300

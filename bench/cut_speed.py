@@ -91,7 +91,7 @@ def timer(variant: Variant) -> Callable[[int], float]:
             model, partition, rank, sgd,
             seed=0, criterion=variant.criterion, in_flight=max_in_flight(SCHEDULE, spec, rank),
         )  # fmt: skip
-        executors.append(Executor(stage, transport, position=rank, shape=spec, hooks=hooks, ties=ties))
+        executors.append(Executor(stage, transport, position=rank, spec=spec, hooks=hooks, ties=ties))
 
     def train(number: int) -> float:
         feed, start = range(number * MICROBATCHES, (number + 1) * MICROBATCHES), time.process_time()

@@ -6,7 +6,7 @@
         job.wait_for("joined", after=killed)
         print(longest_pause([e.time for e in job.entries("update", pipeline=0)], killed, killed + 3))
 
-The job is observed only through `HETURUN_DIARY` (pipeline/report/event_log.py), the process table and its output.
+The job is observed only through `HETURUN_EVENT_LOG` (pipeline/report/event_log.py), the process table and its output.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class FaultyJob:
         self._frozen: set[int] = set()
 
     def __enter__(self) -> FaultyJob:
-        environment = {**os.environ, "OMP_NUM_THREADS": "1", "HETURUN_DIARY": str(self.folder / "diary")}
+        environment = {**os.environ, "OMP_NUM_THREADS": "1", "HETURUN_EVENT_LOG": str(self.folder / "diary")}
         environment |= {
             **self._environment,
             "PYTHONPATH": os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH")))),

@@ -140,7 +140,7 @@ def make_job(case: Case, folder: Path, net: TwoHosts | None) -> FaultyJob:
         roles = {NAMES[case.seed % 2]: f", servers: {SERVERS}, chief: true"}
         nodes = [f"{{host: {host}, workers: {case.stages}{roles.get(host, '')}}}" for host in NAMES]
         (folder / "hosts.yml").write_text(f"nodes: [{', '.join(nodes)}]")
-        more = ["-c", "hosts.yml", "-i", str(net.key), "--env", "HETURUN_DIARY", "--env", "TMPDIR"]
+        more = ["-c", "hosts.yml", "-i", str(net.key), "--env", "HETURUN_EVENT_LOG", "--env", "TMPDIR"]
     return FaultyJob(
         folder,
         stages=case.stages,

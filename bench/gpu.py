@@ -204,7 +204,7 @@ def heturun_loop(
     )  # fmt: skip
     hooks = Hooks(learning_rate=lambda update: 1e-5)
     supply(hooks, case, resident(case, device), device, parts)
-    executor = timed_executor(here, transport, hooks, device, position=stage, shape=shape, tie=tied)
+    executor = timed_executor(here, transport, hooks, device, position=stage, spec=shape, tie=tied)
     done = 0
 
     def run(batches: int) -> None:

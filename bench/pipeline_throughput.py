@@ -200,7 +200,7 @@ def heturun_pipeline(case: Case, name: str, rank: int, transport: Any) -> tuple[
     hooks = Hooks(
         inputs=lambda m: data[m % MICROBATCHES], targets=lambda m: ((), ()), learning_rate=lambda update: 1e-4
     )
-    executor = Executor(stage, transport, position=rank, shape=shape, hooks=hooks)
+    executor = Executor(stage, transport, position=rank, spec=shape, hooks=hooks)
     position = 0
 
     def run(batches: int) -> None:
@@ -259,12 +259,12 @@ def _transport(backend: str, rank: int) -> Any:
     if backend == "gloo":
         from pipeline.transport.torch_dist import TorchTransport
 
-        return TorchTransport(dist.group.WORLD, who=WorkerId(rank, laps=2))
+        return TorchTransport(dist.group.WORLD, who=WorkerId(rank, stages_per_worker=2))
     from mpi4py import MPI
 
     from pipeline.transport.mpi import MpiTransport
 
-    return MpiTransport(MPI.COMM_WORLD, who=WorkerId(rank, laps=2))
+    return MpiTransport(MPI.COMM_WORLD, who=WorkerId(rank, stages_per_worker=2))
 
 
 def measure(case: Case, variants: Sequence[str], rounds: int, rank: int) -> dict[str, list[float]]:

@@ -5,7 +5,7 @@
     python bench/recovery_time.py --minutes 1              a shorter throughput run
 
 Jobs run under heturun with emulated stages and the real schedule, transport, coordinator and synchroniser. Faults are
-injected from outside at seeded times. All measurements come from the workers' event logs (HETURUN_DIARY).
+injected from outside at seeded times. All measurements come from the workers' event logs (HETURUN_EVENT_LOG).
 
 stall         the longest interval between two updates of any worker of the other pipelines that overlaps the 3 s
               (freeze: heartbeat timeout + 3 s) after the fault; it includes one normal step

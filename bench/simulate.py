@@ -42,9 +42,9 @@ sys.path.insert(0, str(ROOT))
 from bench.trace_accuracy import step_s  # noqa: E402
 from heturun.agent.main import die_with_parent  # noqa: E402
 from pipeline.analysis.simulate import predict, settings_of  # noqa: E402
+from pipeline.analysis.trace_report import read_run  # noqa: E402
+from pipeline.analysis.wait_analysis import recorded_spans  # noqa: E402
 from pipeline.placement import Placement, load_placement  # noqa: E402
-from pipeline.timelines.report import read_run  # noqa: E402
-from pipeline.timelines.wait_analysis import recorded_spans  # noqa: E402
 from pipeline.train.plan import microbatch_size  # noqa: E402
 from tests.helpers.netns import NAMES, two_hosts, why_not  # noqa: E402
 

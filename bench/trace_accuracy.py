@@ -34,11 +34,11 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
 from pipeline.analysis.trace_replay import resimulator  # noqa: E402
+from pipeline.analysis.trace_report import RecordedRun, read_run  # noqa: E402
+from pipeline.analysis.wait_analysis import recorded_spans  # noqa: E402
+from pipeline.analysis.what_if import Scenario, balanced_factors, factors_to_match_peers, gains, replay, speed  # noqa: E402
 from pipeline.core.actions import Action, Op  # noqa: E402
 from pipeline.core.trace import Recorder, Span, kind  # noqa: E402
-from pipeline.timelines.report import RecordedRun, read_run  # noqa: E402
-from pipeline.timelines.wait_analysis import recorded_spans  # noqa: E402
-from pipeline.timelines.what_if import Scenario, balanced_factors, factors_to_match_peers, gains, replay, speed  # noqa: E402
 
 FORWARD_MS, BACKWARD_MS = 20.0, 40.0
 PLACES = ("a pipeline", "a stage", "one of four")
@@ -84,12 +84,12 @@ def compare_step_times(where: str, factor: float, steps: int) -> tuple[float, fl
         if where == "a pipeline":
             slow = run(Path(one), "1x2", slow=f"slow:pipeline=1,factor={factor}", steps=steps).history
             scenario = Scenario(
-                pace=factors_to_match_peers(slow, [worker_id for worker_id in slow if worker_id[0] == 1])
+                factors=factors_to_match_peers(slow, [worker_id for worker_id in slow if worker_id[0] == 1])
             )
             fixed = run(Path(other), "1x2", steps=steps).history
         else:
             slow = run(Path(one), "2x1", slow=f"slow:stage=1,factor={factor}", steps=steps).history
-            scenario = Scenario(pace=balanced_factors(slow))
+            scenario = Scenario(factors=balanced_factors(slow))
             fixed = run(Path(other), "2x1", scale=(1 + factor) / 2, steps=steps).history
         return (
             1e3 * step_s(recorded_spans(slow)),

@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from pipeline.checkpointing.resume import table_as_markdown
 from pipeline.cli import flags_as_markdown
 from pipeline.compat.chocosgd.architectures import DATA, NETWORKS
 from pipeline.core.options.hetero_presets import PROFILES
@@ -23,7 +24,6 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.stage.optim.registry import OPTIMIZERS
 from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.registry import SYNCHRONISERS
-from pipeline.train.checkpointing.resume import table_as_markdown
 
 
 def networks_as_markdown() -> str:

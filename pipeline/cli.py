@@ -16,6 +16,8 @@ from itertools import groupby
 from types import MappingProxyType
 from typing import Any, NoReturn
 
+from typing_extensions import override
+
 from pipeline.cluster.exit_handler import USER_STATUS, report_user_error
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import USER_ARGS, arguments_in
@@ -127,10 +129,12 @@ def _description(flag: Flag, names: Collection[str]) -> str:
 class OneLineParser(Parser):
     """Parser of a training script. Under heturun it reports errors to the launcher, which prints each only once."""
 
+    @override
     def error(self, message: str) -> NoReturn:
         line = self.format_error(message)
         self.exit(USER_STATUS, "" if report_user_error(line) else f"{line}\n")
 
+    @override
     def parse_args(self, args: Any = None, namespace: Any = None) -> Any:
         resume_gc()
         return super().parse_args(args, namespace)
@@ -153,6 +157,7 @@ class GivenOptionsParser(Parser):
             self.error(self._unknown(unknown) + (f" ({note})" if note else ""))
         return vars(parsed)
 
+    @override
     def error(self, message: str) -> NoReturn:
         raise UserError(" ".join(message.split()))
 

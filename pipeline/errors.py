@@ -6,6 +6,8 @@ import re
 from collections.abc import Callable
 from typing import TypeVar
 
+from typing_extensions import override
+
 T = TypeVar("T")
 MAX_WORD_LENGTH, MAX_LINE_LENGTH = 300, 1200  # characters, in an error message
 
@@ -33,6 +35,7 @@ def shorten_message(message: str) -> str:
 class UserError(ValueError):
     """Invalid input from the user: printed as one line (given, expected, remedy), with exit status 2."""
 
+    @override
     def __str__(self) -> str:
         return shorten_message(super().__str__())
 

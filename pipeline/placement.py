@@ -21,6 +21,8 @@ from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
+from typing_extensions import override
+
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.limits import MAX_WORKERS, shorten
 from pipeline.core.plugins import find, run
@@ -55,6 +57,7 @@ class Device:
         if isinstance(self.index, bool) or not isinstance(self.index, int) or self.index < 0:
             raise UserError(f"device {self.index!r} of {self.host}: expected a whole number from 0, as in gpu(0)")
 
+    @override
     def __str__(self) -> str:
         return f"{self.host}:{self.kind}{self.index}"
 

@@ -19,6 +19,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from typing_extensions import override
+
 from pipeline.core.config.base import FIT
 from pipeline.core.config.base import TASKS as TASKS
 from pipeline.core.config.optimizer import LearningRateConfig, OptimizerConfig
@@ -56,6 +58,7 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
         UserError: a value is out of range, or two options conflict; the message names the option.
     """
 
+    @override
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.amp == "fp16" and self.elastic:

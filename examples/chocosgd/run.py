@@ -20,6 +20,8 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from heturun.launch.hosts import LOCAL, is_here, num_gpus
+from pipeline.checkpointing.dcp import read_values
+from pipeline.checkpointing.directory import checkpoints
 from pipeline.cluster.cpu_limits import available_cores
 from pipeline.compat.chocosgd import hostfile, log_format
 from pipeline.compat.chocosgd.architectures import dataset_name, is_text
@@ -32,8 +34,6 @@ from pipeline.core.io.encoding import to_json
 from pipeline.core.io.text_files import read_text
 from pipeline.core.limits import MAX_WORKERS, check_limit
 from pipeline.errors import UserError
-from pipeline.train.checkpointing.dcp import read_values
-from pipeline.train.checkpointing.directory import checkpoints
 
 if TYPE_CHECKING:
     from pipeline.datasets.base import Splits

@@ -24,8 +24,7 @@ from pipeline.cluster.rank_info import identify
 from pipeline.cluster.world import World, control_channel, report_failures
 from pipeline.compat.cifar_zoo import log_format
 from pipeline.compat.cifar_zoo.checkpoint_dir import ZooCheckpointDir, archive_previous_run
-from pipeline.compat.cifar_zoo.flags import parse
-from pipeline.compat.cifar_zoo.translate import ZooJob, fit_batch_size, translate, translate_error
+from pipeline.compat.cifar_zoo.translate import ZooJob, fit_batch_size, parse, translate, translate_error
 from pipeline.compat.dp_layout import replicas
 from pipeline.compat.flag_table import ParsedArgs
 from pipeline.core.io.stdout import print_line
@@ -101,7 +100,7 @@ def train_or_evaluate(job: ZooJob, model: LayeredModel, splits: Splits, world: W
         )
 
     task = Task(
-        model=model, criterion=Classification(ignore_index=None), train=splits.train, val=splits.val, listen=listen
+        model=model, criterion=Classification(ignore_index=None), train=splits.train, val=splits.val, make_writer=listen
     )
     if job.settings.checkpoint is None:
         say_on_rank_zero(world)("\nEvaluation only")

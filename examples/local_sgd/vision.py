@@ -26,9 +26,8 @@ from pipeline.compat.cifar_zoo.log_format import ZooLogger, backend_line
 from pipeline.compat.cifar_zoo.translate import ZooJob, fit_batch_size
 from pipeline.compat.dp_layout import replicas
 from pipeline.compat.sgd_for_vision import log_format
-from pipeline.compat.sgd_for_vision.flags import CIFAR, parse
 from pipeline.compat.sgd_for_vision.launch import LaunchPlan, plan_launch
-from pipeline.compat.sgd_for_vision.translate import translate, translate_error
+from pipeline.compat.sgd_for_vision.translate import CIFAR, parse, translate, translate_error
 from pipeline.core.io.stdout import print_line
 from pipeline.data.sampler import TrainSampler
 from pipeline.datasets.base import Options, Splits
@@ -133,19 +132,19 @@ def train_or_evaluate(job: ZooJob, splits: Splits, world: World, script: str) ->
     """Train, or only evaluate."""
     settings, classes = job.settings, splits.train.num_classes
     plan = TrainSampler(size=splits.train.size, batch_size=settings.batch_size, pipelines=world.size)
-    wording = log_format.CIFAR_FORMAT if script == CIFAR else log_format.IMAGENET_FORMAT
+    line_format = log_format.CIFAR_FORMAT if script == CIFAR else log_format.IMAGENET_FORMAT
 
     def listen(rank: int) -> log_format.VisionLogger:
         records = rank == 0 and settings.checkpoint is not None
         log = ZooLogger(rank, say=lambda line: None, keeper=ZooCheckpointDir(Path(job.folder))) if records else None
-        return log_format.VisionLogger(rank, wording, batches=plan.batches_per_epoch, say=print_line, beside=log)
+        return log_format.VisionLogger(rank, line_format, batches=plan.batches_per_epoch, say=print_line, beside=log)
 
     task = Task(
         model=make_model(settings.model, num_classes=classes, example=splits.train.inputs[0]),
-        criterion=Classification(top_k=(1, 5), wording=NO_LOG_LINES, ignore_index=None),
+        criterion=Classification(top_k=(1, 5), log_format=NO_LOG_LINES, ignore_index=None),
         train=splits.train,
         val=splits.val,
-        listen=listen,
+        make_writer=listen,
     )
     if settings.checkpoint is None:
         evaluate(settings, task, world)

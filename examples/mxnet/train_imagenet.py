@@ -180,7 +180,7 @@ def network(args: MxArgs, job: MxJob) -> LayeredModel:
 def work(args: MxArgs, job: MxJob, splits: Splits, world: World, say: LinePrinter) -> None:
     """Train, starting from the weights of --load-epoch if it is given."""
     criterion = Classification(
-        top_k=(1, args["top_k"] or 1), wording=NO_LOG_LINES, ignore_index=None
+        top_k=(1, args["top_k"] or 1), log_format=NO_LOG_LINES, ignore_index=None
     )  # `MxLogger` logs
     settings, model = job.settings, network(args, job)
     monitor = Monitor(args["monitor"], say=say) if args["monitor"] else None
@@ -214,8 +214,8 @@ def work(args: MxArgs, job: MxJob, splits: Splits, world: World, say: LinePrinte
         criterion=criterion,
         train=splits.train,
         val=splits.val,
-        listen=listen,
-        keep=None if files is None else files.keep,
+        make_writer=listen,
+        on_epoch_end=None if files is None else files.keep,
     )
     train(settings, task, world)
     if files is not None:

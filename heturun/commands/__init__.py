@@ -9,38 +9,41 @@ from pipeline.core.registry import RegistryEntry
 
 COMMANDS: dict[str, RegistryEntry] = {
     "run": RegistryEntry(
-        home="heturun.commands.run:main", help="launch a command on every device of a layout (the default)"
+        entry_point="heturun.commands.run:main", help="launch a command on every device of a layout (the default)"
     ),
     "init": RegistryEntry(
-        home="heturun.commands.init:main", help="write the training scripts, device_list.py and config/ here"
+        entry_point="heturun.commands.init:main", help="write the training scripts, device_list.py and config/ here"
     ),
     "doctor": RegistryEntry(
-        home="heturun.commands.doctor:main", help="check hosts, GPUs and network links before a job"
+        entry_point="heturun.commands.doctor:main", help="check hosts, GPUs and network links before a job"
     ),
-    "top": RegistryEntry(home="heturun.commands.top:main", help="show the live status of a running job"),
+    "top": RegistryEntry(entry_point="heturun.commands.top:main", help="show the live status of a running job"),
     "compare": RegistryEntry(
-        home="heturun.commands.compare:main", help="run several training configurations and compare them"
+        entry_point="heturun.commands.compare:main", help="run several training configurations and compare them"
     ),
     "report": RegistryEntry(
-        home="heturun.commands.report:main", help="build an HTML report from comparisons or training runs"
+        entry_point="heturun.commands.report:main", help="build an HTML report from comparisons or training runs"
     ),
     "profile": RegistryEntry(
-        home="heturun.commands.profile:main", help="measure per-block compute and memory, and the links between hosts"
+        entry_point="heturun.commands.profile:main",
+        help="measure per-block compute and memory, and the links between hosts",
     ),
     "plan": RegistryEntry(
-        home="heturun.commands.plan:main", help="search for the fastest placement, partition, schedule and synchroniser"
+        entry_point="heturun.commands.plan:main",
+        help="search for the fastest placement, partition, schedule and synchroniser",
     ),
     "simulate": RegistryEntry(
-        home="heturun.commands.simulate:main", help="predict a run's throughput without running it"
+        entry_point="heturun.commands.simulate:main", help="predict a run's throughput without running it"
     ),
     "trace": RegistryEntry(
-        home="heturun.commands.trace:main", help="find the bottlenecks in a run recorded with --trace"
+        entry_point="heturun.commands.trace:main", help="find the bottlenecks in a run recorded with --trace"
     ),
     "tune-consensus": RegistryEntry(
-        home="heturun.commands.tune_consensus:main",
+        entry_point="heturun.commands.tune_consensus:main",
         help="tune the consensus step size of compressed gossip (CHOCO-SGD)",
     ),
     "prepare-wiki": RegistryEntry(
-        home="pipeline.datasets.nlp.prepare_wiki:main", help="convert plain Wikipedia text to HDF5 shards for BERT"
+        entry_point="pipeline.datasets.nlp.prepare_wiki:main",
+        help="convert plain Wikipedia text to HDF5 shards for BERT",
     ),
 }

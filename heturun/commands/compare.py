@@ -147,7 +147,7 @@ def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> C
     with ProgressDisplay(len(trials)) as display, exit_on_signal():
         try:
             if next_trial(trials, comparison, failed) is None:
-                display.say(
+                display.log(
                     f"{out} already has results for all runs; use more --rounds or another --out to measure again"
                 )
             while (trial := next_trial(trials, comparison, failed)) is not None:
@@ -156,10 +156,10 @@ def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> C
                 comparison = comparison.with_result(result)
                 save_comparison(out, comparison)
                 failed += [trial] if result.why else []
-                display.say(str(result))
+                display.log(str(result))
         except SystemExit:
-            display.say(f"stopped; repeat the command to resume from {out}")
+            display.log(f"stopped; repeat the command to resume from {out}")
             if comparison.results:
-                display.say(f"partial report: {write_report(out, {'': comparison})}")
+                display.log(f"partial report: {write_report(out, {'': comparison})}")
             raise
     return comparison

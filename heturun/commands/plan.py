@@ -27,7 +27,7 @@ improve the estimates for micro-batches. Give devices that were not profiled a r
 
   gpus: [{name: V100, memory_gb: 16, speed: 1.5}]
 """
-PLANNER = RegistryEntry(home="pipeline.analysis.plan:propose", help="loaded lazily: imports torch")
+PLANNER = RegistryEntry(entry_point="pipeline.analysis.plan:propose", help="loaded lazily: imports torch")
 OUT = Path("out/plan.py")
 
 

@@ -185,7 +185,7 @@ def _plan(options: argparse.Namespace, real_command: list[str], allocation: Allo
     from heturun.launch import hosts
     from heturun.launch import process_plan as plan
     from heturun.launch.backends.slurm import with_job_steps
-    from heturun.launch.devices import with_predicted_devices
+    from heturun.launch.dryrun import with_predicted_devices
     from heturun.launch.script_options import with_real_command
 
     cluster, directory = _cluster(options, _with_all_flags(options, real_command), allocation), working_directory()

@@ -20,7 +20,7 @@ EPILOG = """COMMAND is the training command to simulate. Its schedule, synchroni
 clock, with compute and transfer times from the profile (or from --emulate in COMMAND).
 Add --trace DIR to COMMAND, then run `heturun trace DIR` to see the predicted bottlenecks.
 """
-SIMULATOR = RegistryEntry(home="pipeline.analysis.simulate:simulate", help="loaded lazily: imports torch")
+SIMULATOR = RegistryEntry(entry_point="pipeline.analysis.simulate:simulate", help="loaded lazily: imports torch")
 
 
 def main(argv: Sequence[str]) -> int:

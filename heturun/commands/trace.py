@@ -12,7 +12,9 @@ USAGE = "heturun trace DIR [OTHER ...]"
 EPILOG = """DIR is the --trace directory of a training run. If the hosts share no file system, first copy their files
 into one directory. Several runs are shown side by side. Each DIR gets timeline.png, and trace.json for ui.perfetto.dev.
 """
-ANALYSER = RegistryEntry(home="pipeline.analysis.trace_replay:tell", help="loaded lazily: imports torch")
+ANALYSER = RegistryEntry(
+    entry_point="pipeline.analysis.trace_replay:describe_traces", help="loaded lazily: imports torch"
+)
 
 
 def main(argv: Sequence[str]) -> int:

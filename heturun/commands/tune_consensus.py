@@ -14,7 +14,9 @@ USAGE = "heturun tune-consensus [--topology NAME] [-n N] [--compressor NAME] [op
 EPILOG = """Replicas start from random vectors and gossip in this process as they would in a job. The plot shows their
 consensus distance after each round. Use the best step size as --consensus-stepsize with --sync parallel_choco.
 """
-TUNER = RegistryEntry(home="pipeline.analysis.tune_consensus:tune_consensus", help="loaded lazily: imports torch")
+TUNER = RegistryEntry(
+    entry_point="pipeline.analysis.tune_consensus:tune_consensus", help="loaded lazily: imports torch"
+)
 
 
 def main(argv: Sequence[str]) -> int:

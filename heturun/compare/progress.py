@@ -39,6 +39,6 @@ class ProgressDisplay:
         self._lines += len(SPEED.findall(text))
         self._bar.update(self._task, completed=self._trial + min(1.0, self._lines / WINDOWS), refresh=True)
 
-    def say(self, line: str) -> None:
+    def log(self, line: str) -> None:
         """Print a line above the bar."""
         self._bar.console.print(line, markup=False, emoji=False, highlight=False, soft_wrap=True)

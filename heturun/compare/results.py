@@ -13,6 +13,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from typing_extensions import override
+
 from heturun.compare.metrics import RunMetrics
 from heturun.compare.variants import Variant, hetero_label, hetero_options
 from heturun.launch.process_plan import value_of
@@ -36,6 +38,7 @@ class Trial(NamedTuple):
     hetero: str
     round: int
 
+    @override
     def __str__(self) -> str:
         where = f", {hetero_label(self.hetero)}" if self.hetero else ""
         return f"round {self.round}{where}: {self.variant.label}"
@@ -58,6 +61,7 @@ class Result:
     folder: str = ""
     idle: str = ""
 
+    @override
     def __str__(self) -> str:
         outcome = self.why or f"{self.figures.samples_per_s:.1f} samples/s"
         return f"{self.trial}, {outcome}" + (f"; {self.idle}" if self.idle else "")

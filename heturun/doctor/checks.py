@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
+from typing_extensions import override
+
 from heturun.doctor.host_info import HostInfo
 from heturun.doctor.runner import HostReport, LinkResult, NcclResult
 from heturun.launch.error_hints import hint_for, login
@@ -28,6 +30,7 @@ class Finding(NamedTuple):
     text: str
     remedy: str = ""
 
+    @override
     def __str__(self) -> str:
         end = f"; {self.remedy}" if self.remedy else ""
         return f"{'WRONG' if self.remedy else 'ok   '}  {self.about:<12}  {self.text}{end}"

@@ -93,7 +93,7 @@ class Pod:
             self._start_workers(environ, master)
             self._supervise()
         except PodFailed as failure:
-            self._say(str(failure))
+            self._log(str(failure))
             return failure.status
         finally:
             for channel in self._peers:
@@ -122,7 +122,7 @@ class Pod:
                     self._peers[event.channel] = event.number
         finally:
             pending.close()  # replacements of lost pods must wait for the replacement of this one
-        self._tell("start")
+        self._announce("start")
         return next(iter(self._peers)).local_address
 
     def _accept(self, pending: PendingConnections) -> None:
@@ -161,7 +161,7 @@ class Pod:
             try:
                 event = self._events.get(timeout=min(left_s, REPORT_S))
             except Empty:
-                self._say(f"waiting for {awaited}")
+                self._log(f"waiting for {awaited}")
                 continue
             if event.kind == "signal":
                 raise PodFailed(f"{signal.Signals(event.number).name} before the job started", 128 + event.number)
@@ -173,7 +173,7 @@ class Pod:
             self._events.put(Event(message["kind"], message["number"], channel))
         self._events.put(Event("closed", channel=channel))
 
-    def _tell(self, kind: str, number: int = 0) -> None:
+    def _announce(self, kind: str, number: int = 0) -> None:
         for channel in self._peers:
             with suppress(OSError):  # its reader reports the loss
                 channel.send({"kind": kind, "number": number})
@@ -221,12 +221,12 @@ class Pod:
                 return
             running, done = running - (kind == "exit"), done + (kind == "done")
             if kind == "exit" and not running and self._index:
-                self._tell("done")
-        self._tell("finished")
+                self._announce("done")
+        self._announce("finished")
 
     def _preempt(self, number: int) -> PodFailed:
         """Pass a signal to the workers of all pods, and give those here the grace to save."""
-        self._tell("preempted", number)
+        self._announce("preempted", number)
         self._signal_workers(number)
         self._wait_for_workers(self._options.grace + STOP_S)
         return PodFailed(f"stopped by {signal.Signals(number).name}", 128 + number)
@@ -247,7 +247,7 @@ class Pod:
             with suppress(subprocess.TimeoutExpired):
                 worker.wait(max(0.0, deadline - time.monotonic()))
 
-    def _say(self, line: str) -> None:
+    def _log(self, line: str) -> None:
         print(f"heturun: pod {self._index}: {line}", file=sys.stderr, flush=True)
 
 

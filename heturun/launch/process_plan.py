@@ -17,6 +17,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from typing_extensions import override
+
 from heturun.launch.allocation import Allocation, fits_exactly, on_allocation, with_room_for
 from heturun.launch.cluster_config import LOCAL, Cluster, Node
 from heturun.launch.roles import Helper, helpers_of
@@ -74,6 +76,7 @@ class Process:
     def log_name(self) -> str:
         return f"rank{self.rank}-{self.host}-stage{self.stage}-pipeline{self.pipeline}.log"
 
+    @override
     def __str__(self) -> str:
         return f"rank {self.rank} ({self.host}, stage {self.stage}, pipeline {self.pipeline})"
 

@@ -15,6 +15,8 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from typing_extensions import override
+
 from heturun.launch.cluster_config import Cluster
 
 LAST_CHECKPOINT_S = 60.0  # for the workers to write a checkpoint when the coordinator is lost
@@ -95,6 +97,7 @@ class Helper:
     def log_name(self) -> str:
         return f"{self.name}-{self.host}.log"
 
+    @override
     def __str__(self) -> str:
         return f"{'' if self.name[-1].isdigit() else 'the '}{self.name} ({self.host})"
 

@@ -11,6 +11,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from ipaddress import ip_address
 from urllib.parse import parse_qs, urlsplit
 
+from typing_extensions import override
+
 from heturun.launch.supervisor.snapshot import JobSnapshot
 from heturun.top.discovery import StatusClient
 from heturun.top.html_view import page, render_body
@@ -111,6 +113,7 @@ class PageRequest(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
+    @override
     def log_message(self, format: str, *args: object) -> None:
         return None
 

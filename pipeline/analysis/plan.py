@@ -66,10 +66,10 @@ def propose(
         raise UserError("the device speeds are unknown; give --profile FILE, which heturun profile measures")
     measured = [read_profile_file(path) for path in paths]
     links = replace(measured[0], links=tuple(link for profile in measured for link in profile.links))
-    pace = partial(link_speed, settings, links)
-    problem = build_problem(settings, argv, offers, measured, pace=pace)
-    simulate = partial(simulate_proposal, settings, problem, pace)
-    found = [each for each in _proposals(settings, problem) if _fits(settings, problem, pace, each)]
+    speed_between = partial(link_speed, settings, links)
+    problem = build_problem(settings, argv, offers, measured, speed_between=speed_between)
+    simulate = partial(simulate_proposal, settings, problem, speed_between)
+    found = [each for each in _proposals(settings, problem) if _fits(settings, problem, speed_between, each)]
     if not found:
         raise UserError(
             "the model does not fit into these devices' memory, with any partition; give a smaller --batch-size"
@@ -106,11 +106,11 @@ def _proposals(settings: Settings, problem: Problem) -> list[Proposal]:
     return [interleaved(problem, proposal, stages_per_worker) for proposal in found]
 
 
-def _fits(settings: Settings, problem: Problem, pace: LinkModel, proposal: Proposal) -> bool:
+def _fits(settings: Settings, problem: Problem, speed_between: LinkModel, proposal: Proposal) -> bool:
     """Whether every worker fits into its device; the search has ensured that for one stage per worker."""
     if proposal.strategy.stages_per_worker == 1:
         return True
-    _, _, memories = _job_of(settings, problem, pace, proposal, updates=UPDATES)
+    _, _, memories = _job_of(settings, problem, speed_between, proposal, updates=UPDATES)
     rows = zip(memories, proposal.assignment, strict=True)
     return all(memory.total <= problem.kind_of(number).memory_bytes for memory, row in rows for number in row)
 
@@ -132,7 +132,7 @@ def build_problem(
     offers: Sequence[AvailableDevice],
     profiles: Sequence[Profile],
     *,
-    pace: LinkModel,
+    speed_between: LinkModel,
 ) -> Problem:
     """Build the input of the search from the settings, the available devices and the profiles."""
     first, measured = profiles[0], [each for profile in profiles for each in profile.all_devices]
@@ -145,7 +145,7 @@ def build_problem(
     )
 
     def message_s(source: str, to: str, num_bytes: float) -> float:
-        latency_s, bytes_per_s = pace(source, to)
+        latency_s, bytes_per_s = speed_between(source, to)
         return latency_s + num_bytes / bytes_per_s
 
     return Problem(
@@ -229,10 +229,10 @@ def rank_proposals(
 
 
 def simulate_proposal(
-    settings: Settings, problem: Problem, pace: LinkModel, proposal: Proposal, *, updates: int = UPDATES
+    settings: Settings, problem: Problem, speed_between: LinkModel, proposal: Proposal, *, updates: int = UPDATES
 ) -> SimulatedPlan:
     """Simulate one proposal with the real schedule, synchroniser and coordinator, and each device's own speed."""
-    job, placement, memories = _job_of(settings, problem, pace, proposal, updates=updates)
+    job, placement, memories = _job_of(settings, problem, speed_between, proposal, updates=updates)
     memory_bytes = tuple(each.total for each in memories)
     prediction = predict_job(job, placement, memory_bytes=memory_bytes)
     return SimulatedPlan(
@@ -245,7 +245,7 @@ def simulate_proposal(
 
 
 def _job_of(
-    settings: Settings, problem: Problem, pace: LinkModel, proposal: Proposal, *, updates: int
+    settings: Settings, problem: Problem, speed_between: LinkModel, proposal: Proposal, *, updates: int
 ) -> tuple[TimedJob, Placement, tuple[WorkerMemory, ...]]:
     """Return a proposal as a job to simulate, with its layout and the memory of each worker of a pipeline."""
     strategy, assignment = proposal.strategy, proposal.assignment
@@ -262,7 +262,7 @@ def _job_of(
         recompute=settings.recompute,
         input_bytes=problem.input_bytes // strategy.microbatches,
     )
-    job = build_job(settings, placement, costs, pace=pace)
+    job = build_job(settings, placement, costs, speed_between=speed_between)
     memories = worker_memories(settings, job, costs, placement)
     return replace(job, seconds_by_worker=_seconds(problem, proposal)), placement, memories
 

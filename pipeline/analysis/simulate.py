@@ -43,7 +43,6 @@ from pipeline.simulation.perf.prediction import Prediction, format_prediction, p
 from pipeline.simulation.perf.run import TimedRun
 from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.sync import make_synchroniser
-from pipeline.sync.registry import SERVED
 from pipeline.train.lr.large_batch import with_macrobatch
 from pipeline.train.output_paths import Output, check_outputs_writable
 from pipeline.train.plan import NO_SLOWDOWNS
@@ -136,7 +135,7 @@ def predict(
     check_limit("in a simulation, --max-steps times --accumulate is", batches, MAX_SIMULATED_BATCHES)
     measured = _read_profile_file(settings, profile)
     costs = emulated_costs(settings, placement) if measured is None else profiled_costs(settings, placement, measured)
-    job = build_job(settings, placement, costs, servers=servers, pace=partial(link_speed, settings, measured))
+    job = build_job(settings, placement, costs, servers=servers, speed_between=partial(link_speed, settings, measured))
     needed = [memory.total for memory in worker_memories(settings, job, costs, placement)]
     if trace is None:
         return predict_job(job, placement, memory_bytes=needed)
@@ -171,7 +170,7 @@ def build_job(
     costs: StageCosts,
     *,
     servers: Sequence[str] = (),
-    pace: Callable[[str, str], LinkSpeed],
+    speed_between: Callable[[str, str], LinkSpeed],
 ) -> TimedJob:
     """Describe the run as a simulated job: one epoch of --max-steps updates (default 100), without validation."""
     pipelines, workers = placement.num_pipelines, placement.num_stages
@@ -182,7 +181,7 @@ def build_job(
         raise UserError(f"--pipeline dp needs a layout of one stage; {placement.name} has {workers}")
     schedule_of(settings.pipeline).check_microbatches(settings.num_microbatches, workers=workers)
     hosts = tuple(tuple(device.host for device in row) for row in placement.stages)
-    elastic = settings.elastic and (pipelines > 1 or settings.synchroniser in SERVED)
+    elastic = settings.is_elastic_on(pipelines)
     hetero, sync = _hetero(settings, placement, elastic=elastic), make_synchroniser(settings)
     server_hosts = tuple(servers) or (hosts[0][0],)
     return TimedJob(
@@ -215,8 +214,8 @@ def build_job(
         weight_bytes=_sum_by_worker(costs.parameter_bytes, workers),
         link_bytes=costs.link_bytes(workers),
         vectors=1 + sync.server_side_optimizer + (num_moments(settings) if settings.sync_momentum == "average" else 0),
-        pace=pace,
-        delay_s=pace(server_hosts[0], hosts[0][0]).latency_s,
+        speed_between=speed_between,
+        delay_s=speed_between(server_hosts[0], hosts[0][0]).latency_s,
         early=settings.emulate is not None,
         alike=not is_plugin(settings.synchroniser)
         and sync.partners == "all"

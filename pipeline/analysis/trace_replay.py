@@ -18,8 +18,13 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
+from pipeline.analysis import trace_report
 from pipeline.analysis.simulate import build_job, link_speed
 from pipeline.analysis.stage_costs import StageCosts
+from pipeline.analysis.trace_report import RecordedRun
+from pipeline.analysis.wait_analysis import History, TimedAction
+from pipeline.analysis.what_if import Resimulate, Scenario, scaled_costs
+from pipeline.checkpointing.migrations import restore_settings
 from pipeline.core.actions import Op
 from pipeline.core.config.training import PlacementConfig
 from pipeline.errors import UserError
@@ -29,20 +34,15 @@ from pipeline.placement import Device, Placement
 from pipeline.schedules.validator import WorkerId
 from pipeline.settings import Settings
 from pipeline.simulation.perf.prediction import predict_job
-from pipeline.timelines import report as telling
-from pipeline.timelines.report import RecordedRun
-from pipeline.timelines.wait_analysis import History, TimedAction
-from pipeline.timelines.what_if import Resimulate, Scenario, scaled_costs
-from pipeline.train.checkpointing.migrations import restore_settings
 
 MAX_UPDATES, MIN_UPDATES, BATCHES = 200, 20, 4000  # bounds on the length of a simulation
 
 Costs = dict[Op, list[float]]
 
 
-def tell(folders: Sequence[Path]) -> str:
+def describe_traces(folders: Sequence[Path]) -> str:
     """Return the report of `heturun trace`, using simulation for the what-if scenarios of elastic runs."""
-    return telling.tell(folders, resimulator=resimulator)
+    return trace_report.describe_traces(folders, resimulator=resimulator)
 
 
 def resimulator(run: RecordedRun) -> Resimulate | None:
@@ -88,7 +88,7 @@ def replay_throughput(
     updates = updates or max(MIN_UPDATES, min(MAX_UPDATES, BATCHES // len(history)))
     settings = replace(settings, hetero=None, profile=None, partition=None, resume=None, epochs=1, max_steps=updates)
     settings = replace(settings, activation_compression=None)  # the recorded times are those of compressed messages
-    stages, pace = workers * settings.num_stages_per_worker, partial(link_speed, settings, None)
+    stages, speed_between = workers * settings.num_stages_per_worker, partial(link_speed, settings, None)
     activation_bytes, weight_bytes = (
         _activation_sizes(history, hosts, settings, stages),
         _weight_sizes(history, hosts, settings),
@@ -101,17 +101,19 @@ def replay_throughput(
     ]
     costs = StageCosts(blocks=blocks, counts=(1,) * stages, seconds={}, input_bytes=0)
     places = {
-        (number, worker): _costs(history[pipeline, worker], worker, stages, scenario.pace.get((pipeline, worker), 1.0))
+        (number, worker): _costs(
+            history[pipeline, worker], worker, stages, scenario.factors.get((pipeline, worker), 1.0)
+        )
         for number, pipeline in enumerate(pipelines)
         for worker in range(workers)
     }
-    job = replace(build_job(settings, placement, costs, pace=pace), seconds_by_worker=places)
+    job = replace(build_job(settings, placement, costs, speed_between=speed_between), seconds_by_worker=places)
     return predict_job(job, placement, memory_bytes=(0,) * workers).samples_per_s
 
 
-def _costs(entries: Sequence[TimedAction], worker: int, stages: int, pace: float) -> list[Costs]:
+def _costs(entries: Sequence[TimedAction], worker: int, stages: int, factor: float) -> list[Costs]:
     """Return each stage's recorded times per micro-batch; an update counts towards the backward before it."""
-    seconds, last = scaled_costs(entries, pace), list[float]()
+    seconds, last = scaled_costs(entries, factor), list[float]()
     found = [{op: list[float]() for op in SLOWED} for _ in range(stages)]
     for entry in entries:
         if entry.action.op in SLOWED:

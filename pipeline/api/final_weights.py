@@ -20,7 +20,7 @@ from pipeline.models.replay.released import give_value
 from pipeline.models.replay.units import named_state
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import find_homes
-from pipeline.train.trainer import Trainer
+from pipeline.train.worker import Worker
 
 Weights = dict[str, Tensor]  # by name in the whole model; a tied weight under one of its names
 IS_NONE = "._is_none"  # follows the name of a buffer that is None, in an entry of `Weights` without a meaningful value
@@ -42,7 +42,7 @@ def _copied(weights: Weights, stage: Stage) -> Weights:
     }
 
 
-def collect_weights(trainer: Trainer, own: Weights, *, on_disk: bool = False) -> Weights | None:
+def collect_weights(trainer: Worker, own: Weights, *, on_disk: bool = False) -> Weights | None:
     """Return the whole model's weights on the main rank, and None on the others. All ranks call it, at a sync point.
 
     The main rank is the lowest live one on the chief's host, else the lowest live one. It receives the weights from the

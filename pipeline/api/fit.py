@@ -14,6 +14,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+from typing_extensions import override
 
 from pipeline.api.cut import is_on_meta
 from pipeline.api.final_weights import Weights, collect_weights, put_weights, stage_weights
@@ -37,11 +38,11 @@ from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.stage.stage import Stage
-from pipeline.train.device_setup import set_up_device
 from pipeline.train.output_paths import Output, check_outputs_writable
 from pipeline.train.plan import Task
 from pipeline.train.run import train
 from pipeline.train.run_hooks import RunHooks
+from pipeline.train.startup import set_up_device
 from pipeline.train.trainer import Trainer
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -208,9 +209,11 @@ class _FitHooks(RunHooks):
         self.all: Weights | None = None
         self.steps, self.val_losses = 0, tuple[float, ...]()
 
+    @override
     def before_build(self, collectives: Collectives) -> None:
         share_initial_weights(self._blocks, collectives)
 
+    @override
     def after_load(self, trainer: Trainer) -> None:
         if trainer.world.identity.threads and trainer.world.pipeline == 0:
             self._copies.append(trainer.stage)
@@ -223,12 +226,14 @@ class _FitHooks(RunHooks):
             for stage in self._copies:
                 put_weights(self.module, stage_weights(stage))
 
+    @override
     def left_out(self, trainer: Trainer) -> None:
         if not self._one_process:  # else the threads that have finished fill the model
             text = f"the job has finished without rank {trainer.world.rank}, which lacks the trained weights"
             get_logger(__name__).warning(f"{text}; its script ends here")
             raise SystemExit(0)
 
+    @override
     def finish(self, trainer: Trainer) -> None:
         self.steps = trainer.step_schedule.updates_after(trainer.batches)
         validations = trainer.collectives.from_last_stage(trainer.log.curves()["validations"])

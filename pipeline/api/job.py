@@ -22,7 +22,7 @@ from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 from pipeline.placement import DEFAULT_FILE, load_placement
 from pipeline.settings import Settings
-from pipeline.sync.registry import ALLREDUCE, SERVED, chosen
+from pipeline.sync.registry import ALLREDUCE, chosen
 from pipeline.train.run import deadline, use_threads
 
 _WHERE = f"on heturun's command line, after the script, or in {USER_ARGS}"
@@ -71,7 +71,7 @@ def join_job(options: Options) -> World:
 
 def _check_may_run_again(settings: Settings, world: World) -> None:
     """Refuse a second run that needs heturun's coordinator, which has ended with the first."""
-    synchronises = settings.elastic and (world.num_pipelines > 1 or settings.synchroniser in SERVED)
+    synchronises = settings.is_elastic_on(world.num_pipelines)
     if world.earlier_runs and world.launcher == "heturun" and (synchronises or world.identity.threads):
         cause = "--launcher threads" if world.identity.threads else f"--sync {settings.synchroniser}"
         raise UserError(f"a job with {cause} trains once; start another job for the next run, with init= or resume=")

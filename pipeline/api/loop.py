@@ -20,12 +20,12 @@ from pipeline.api.cut import trial_conditions
 from pipeline.api.fit import check_start, describe_batch
 from pipeline.api.job import chief_host, join_job, report_uncaught_errors
 from pipeline.api.loop_checkpoints import LoopCheckpoints, kept_group_options
-from pipeline.api.loop_data import LoopData
+from pipeline.api.loop_data import Collated, LoopData, collated, split_batch
 from pipeline.api.loop_options import check_loop_launcher, check_loop_options
 from pipeline.api.loop_rank import EXPORT, LoopRank
-from pipeline.api.microbatches import Collated, collated, split_batch
 from pipeline.api.options import resolve_options
 from pipeline.api.result import Result
+from pipeline.checkpointing.resume import ResumeState
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.datasets.collate import Collate, Collator
 from pipeline.datasets.counting import Count
@@ -37,11 +37,10 @@ from pipeline.models.modes import training_mode
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.rows import Rows
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
-from pipeline.train.checkpointing.resume import ResumeState
 from pipeline.train.data_check import check_same_data
-from pipeline.train.device_setup import set_up_device
 from pipeline.train.plan import check_stream
 from pipeline.train.stage_check import check_evaluates
+from pipeline.train.startup import set_up_device
 from pipeline.train.stepped import PassPlan
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -211,7 +210,7 @@ class Pipeline:
         """
         with self._call():
             if self._started is None:
-                first = [part for part, _ in split_batch(batch, self.settings.num_microbatches, least=2)]
+                first = [part for part, _ in split_batch(batch, self.settings.num_microbatches, min_samples=2)]
                 self._start(
                     prepare_own_batches(
                         self._model,
@@ -233,9 +232,11 @@ class Pipeline:
 
     def _split(self, batch: Any) -> list[tuple[Any, int]]:
         """Return the micro-batches of a step, with their numbers of samples."""
-        microbatches, least = self.settings.num_microbatches, self._rank.trainer.least_samples
-        parts = split_batch(batch, microbatches, least=least, origin=None if self._pass is None else self._pass.batch)
-        if len(parts) == 1 < min(microbatches, parts[0][1] // least) and not self._has_warned_unsplit:
+        microbatches, min_samples = self.settings.num_microbatches, self._rank.trainer.least_samples
+        parts = split_batch(
+            batch, microbatches, min_samples=min_samples, origin=None if self._pass is None else self._pass.batch
+        )
+        if len(parts) == 1 < min(microbatches, parts[0][1] // min_samples) and not self._has_warned_unsplit:
             self._has_warned_unsplit = True
             logger.warning(
                 "a batch runs as one micro-batch, since it is not clear which of its values belong to each sample; "

@@ -15,14 +15,14 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from pipeline.checkpointing.directory import checkpoints, find_latest
+from pipeline.checkpointing.resume import ResumeState, find_resume_state
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError, attempt
 from pipeline.settings import Settings
 from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.bound import MEMBER_LISTS
 from pipeline.stage.optim.user import UserOptimizer
-from pipeline.train.checkpointing.directory import checkpoints, find_latest
-from pipeline.train.checkpointing.resume import ResumeState, find_resume_state
 from pipeline.train.lr.user_scheduler import same_schedule
 from pipeline.train.stepped import LOOP_STATE, SteppedTrainer
 from pipeline.train.user_optimizer import UserOptimizerState, check_same_optimizer
@@ -65,7 +65,7 @@ class LoopCheckpoints:
         Raises:
             UserError: there is none, or it is of another optimiser or scheduler.
         """
-        from pipeline.train.checkpointing import dcp  # slow to import
+        from pipeline.checkpointing import dcp  # slow to import
 
         if find_latest(directory) is None:
             raise UserError(f"pipe.load: there is no checkpoint in {directory}; give a directory of pipe.save")
@@ -99,7 +99,7 @@ class LoopCheckpoints:
 
     def weights(self, resume: ResumeState) -> dict[str, Tensor]:
         """Return the whole model's weights in a checkpoint."""
-        from pipeline.train.checkpointing import dcp
+        from pipeline.checkpointing import dcp
 
         return dcp.read_weights(resume.folder)
 

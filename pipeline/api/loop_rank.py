@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from torch import nn
+from typing_extensions import override
 
 from pipeline.api.cut import cut_for_run, is_on_meta
 from pipeline.api.final_weights import collect_weights, stage_weights
@@ -26,16 +27,14 @@ from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.criterion import WeightedMean
 from pipeline.models.replay.released import release
 from pipeline.models.shared import with_all_ties
-from pipeline.replicas.collectives import Collectives, StaticCollectives
-from pipeline.replicas.elastic_collectives import ElasticCollectives
+from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer
-from pipeline.train.legacy_arguments import drop_ignored_options
 from pipeline.train.plan import Task
-from pipeline.train.run import prepare_process, prepare_rank, train, write_trace
+from pipeline.train.run import train, write_trace
 from pipeline.train.run_hooks import RunHooks
+from pipeline.train.startup import join_replicas, open_worker, prepare_run
 from pipeline.train.stepped import SteppedTrainer
-from pipeline.train.user_optimizer import check_synchroniser
 
 EXPORT = "export "  # the start of the action that also names the path
 REBUILD = "rebuild"  # beside an action: the model has other trained parameters than the stage
@@ -45,6 +44,7 @@ class _ShareWeights(RunHooks):
     def __init__(self, task: Task) -> None:
         self._task = task
 
+    @override
     def before_build(self, collectives: Collectives) -> None:
         if collectives.joined_late:
             raise _cannot_rejoin(collectives.world)
@@ -77,7 +77,7 @@ class LoopRank:
         self._cut = partial(cut_for_run, model, data.batches, settings, world, loss=loss, evaluates=True, check=check)
         self.cut = self._cut()
         self._cleanup.enter_context(self.cut.recipe.cleanup)
-        settings = replace(drop_ignored_options(settings), init=None if self._on_meta else settings.init)
+        settings = replace(settings, init=None if self._on_meta else settings.init)
         criterion = WeightedMean(self.cut.recipe.plan.metrics)
         task = Task(model=self.cut, criterion=criterion, train=placeholder_split(), val=None, optimizer=optimizer)
         if settings.dry_run or settings.measure:
@@ -85,14 +85,10 @@ class LoopRank:
             raise SystemExit(0)
         if world.incarnation:
             raise _cannot_rejoin(world)
-        prepare_process(settings, world)
-        check_synchroniser(settings, optimizer)
-        task = replace(task, model=with_all_ties(task.model))
-        elastic = settings.elastic and world.num_pipelines > 1
-        collectives = ElasticCollectives(world, settings) if elastic else StaticCollectives(world)
-        rank = prepare_rank(settings, task, collectives, hooks=_ShareWeights(task))
-        self.trainer = SteppedTrainer(rank.plan, rank.task, collectives, rank.transport, rank.slowdowns)
-        self._cleanup.enter_context(rank.machine.until_preempted())
+        settings, task = prepare_run(settings, task, world)
+        settings, collectives = join_replicas(settings, world)
+        self.trainer, machine = open_worker(SteppedTrainer, settings, task, collectives, hooks=_ShareWeights(task))
+        self._cleanup.enter_context(machine.until_preempted())
         self._note_parameters()
 
     def _note_parameters(self) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from pipeline.api.cut import cut
 from pipeline.core.plugins import load_object
@@ -173,9 +174,11 @@ class _LossOfBlocks(WeightedMean):
         super().__init__(metrics, uneven=False)
         self._loss, self._metrics, self._labels = loss, metrics, labels
 
+    @override
     def count(self, targets: Tensors) -> Tensors:
         return (torch.full((), float(len(targets[0])), device=targets[0].device),)
 
+    @override
     def __call__(self, outputs: Tensors, targets: Tensors, counts: Tensors) -> tuple[Tensor, TensorSums]:
         labels, inputs = targets[: self._labels], targets[self._labels :]
         outputs = tuple(each.float() if each.dtype in (torch.float16, torch.bfloat16) else each for each in outputs)

@@ -17,6 +17,7 @@ from datetime import timedelta
 from typing import Any
 
 from torch.distributed import Store  # type: ignore[attr-defined]
+from typing_extensions import override
 
 from pipeline.errors import UntrustedMessage, UserError
 
@@ -86,34 +87,43 @@ class AuthenticatedStore(Store):
         self._clones: list[AuthenticatedStore] = []  # C++ keeps no reference to Python objects
         self.set_timeout(inner.timeout)
 
+    @override
     def set(self, name: str, value: str | bytes) -> None:
         self._inner.set(name, self._sign(name, value))
 
+    @override
     def get(self, name: str) -> bytes:
         return verify(self._key, name, self._timed().get(name))
 
+    @override
     def compare_set(self, name: str, expected: str | bytes, desired: str | bytes) -> bytes:
         """Set `name` to `desired` if it equals `expected` (empty: if it is unset); return the resulting value."""
         before = self._sign(name, expected) if expected else b""
         return verify(self._key, name, self._inner.compare_set(name, before, self._sign(name, desired)))
 
+    @override
     def add(self, name: str, amount: int) -> int:
         return int(self._inner.add(name, amount))
 
+    @override
     def check(self, names: Sequence[str]) -> bool:
         return bool(self._inner.check(list(names)))
 
+    @override
     def wait(self, names: Sequence[str], timeout: timedelta | None = None) -> None:
         self._inner.wait(list(names), self.timeout if timeout is None else timeout)
 
+    @override
     def delete_key(self, name: str) -> bool:
         return bool(self._inner.delete_key(name))
 
+    @override
     def num_keys(self) -> int:
         return int(self._inner.num_keys())
 
     deleteKey, getNumKeys = delete_key, num_keys  # the names that torch's C++ calls
 
+    @override
     def multi_get(self, names: Sequence[str]) -> list[bytes]:
         return [self.get(name) for name in names]
 
@@ -125,6 +135,7 @@ class AuthenticatedStore(Store):
         """Return False: values built with `append` cannot be signed."""
         return False
 
+    @override
     def clone(self) -> AuthenticatedStore:
         copy = AuthenticatedStore(self._timed().clone(), self._key)
         self._clones.append(copy)

@@ -16,9 +16,11 @@ import json
 import os
 import secrets
 import socket
+import tempfile
+import threading
 import time
-from collections.abc import Callable, Mapping, MutableMapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple, Protocol
@@ -30,7 +32,6 @@ from pipeline.cluster.progress import BOARD, ProgressDeadline, SharedValues, Sto
 from pipeline.cluster.rank_info import RankInfo, import_mpi
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.io.safe_parse import parse_json
-from pipeline.core.io.stderr_filter import without_stderr_lines
 from pipeline.core.startup import listen_to_progress
 from pipeline.errors import PeerLost, UntrustedMessage, UserError
 
@@ -43,6 +44,10 @@ _EARLY_TIMEOUT_S = 10.0  # of a connection to the store that only reports progre
 _served_early: dict[tuple[str, int], Store] = {}  # by MASTER_ADDR and MASTER_PORT, until the rendezvous takes it
 
 
+_STDERR = 2
+_redirected = threading.Lock()
+
+
 class LauncherConnection(Protocol):
     """The interface of `pipeline.cluster.launcher_client.LauncherClient` that training code uses."""
 
@@ -52,7 +57,7 @@ class LauncherConnection(Protocol):
     def failed(self, message: str, *, secondary: bool, status: int | None = None) -> None: ...
     def elastic(self, min_replicas: int) -> None: ...
     def host_clock(self) -> HostClock: ...
-    def add_status_provider(self, tell: Callable[[], dict[str, Any]]) -> None: ...
+    def add_status_provider(self, provider: Callable[[], dict[str, Any]]) -> None: ...
     def overdue(self) -> None: ...
 
 
@@ -452,3 +457,26 @@ def exchange(value: Any, *, timeout_s: float) -> list[Any]:
         time.sleep(_PAUSE_S)
     pieces = range(0, len(everyone), _EXCHANGE_BYTES)
     return [parse_json(everyone[at : at + _EXCHANGE_BYTES]) for at in pieces]
+
+
+@contextmanager
+def without_stderr_lines(fragment: bytes) -> Iterator[None]:
+    """Hold back this process's standard error during the block, then write out the lines that lack `fragment`.
+
+    The descriptor is shared, so of several threads only the first filters.
+    """
+    if not _redirected.acquire(blocking=False):
+        yield
+        return
+    try:
+        with tempfile.TemporaryFile() as held, open(os.dup(_STDERR), "wb", buffering=0) as original:
+            os.dup2(held.fileno(), _STDERR)
+            try:
+                yield
+            finally:
+                os.dup2(original.fileno(), _STDERR)
+                held.seek(0)
+                with suppress(OSError):  # nobody reads standard error any more
+                    original.write(b"".join(line for line in held if fragment not in line))
+    finally:
+        _redirected.release()

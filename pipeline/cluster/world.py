@@ -13,10 +13,13 @@ from __future__ import annotations
 
 import json
 import os
+import secrets
 import socket
+import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -26,12 +29,11 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
-from pipeline.cluster.barrier import barrier
 from pipeline.cluster.cpu_limits import available_cores, cgroup_cpu_quota
 from pipeline.cluster.devices import choose_device, cuda_device_count, layout_device
 from pipeline.cluster.exit_handler import abort_mpi, control_channel, is_secondary, report_failures
 from pipeline.cluster.json_collectives import broadcast_value, gather_values_at
-from pipeline.cluster.progress import naming_stalled_phases, wait_for_keys
+from pipeline.cluster.progress import ProgressDeadline, naming_stalled_phases, wait_for_keys
 from pipeline.cluster.rank_info import RankInfo, identify, import_mpi
 from pipeline.cluster.rendezvous import (
     LauncherConnection,
@@ -45,8 +47,8 @@ from pipeline.cluster.rendezvous import (
     share_progress,
     stop_sharing_progress,
 )
-from pipeline.cluster.restart_round import agree_on_round
 from pipeline.cluster.slurm_env import unused_tasks
+from pipeline.core.limits import MAX_TIMEOUT_S
 from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, UntrustedMessage, UserError
 from pipeline.placement import LOCAL, Device, Place, Placement, gpu, load_placement
@@ -56,6 +58,14 @@ __all__ = ["World", "abort_mpi", "control_channel", "join_world", "report_failur
 logger = get_logger(__name__)
 
 _SHUTDOWN_S = 10.0  # how long rank 0 keeps the store open for the others at the end
+
+
+POLL_S = 0.01
+
+
+_TAG, _UNUSED_TAG = 2**30, 2**30 + 1  # above those of the transports
+_FOR_EVER = timedelta(seconds=MAX_TIMEOUT_S)
+_WAKE_S = 5.0
 
 
 def join_world(
@@ -468,3 +478,93 @@ class World:
                 self.store.wait(keys, timedelta(seconds=min(self.timeout_s, _SHUTDOWN_S)))
         except RuntimeError as error:
             logger.warning(f"warning: a rank did not shut down cleanly: {' '.join(str(error).split())}")
+
+
+# Agree on a fresh key prefix in torchrun's store, which keeps the keys of earlier attempts across restarts.
+#
+#     rank r   set request/r = nonce ──►            ──► get answer/nonce ──► set confirmed/round/r
+#     rank 0                       set answer/nonce = round                          ──► waits for all
+#
+# TORCHELASTIC_RESTART_COUNT cannot serve as the prefix: each agent counts only the failures on its own node. Nonces
+# and rounds are random, so no stale key is mistaken for a new one, at whichever point an earlier attempt was
+# interrupted.
+
+
+def agree_on_round(store: Any, rank: int, size: int, *, timeout_s: float, name: Callable[[Sequence[int]], str]) -> str:
+    """Return a name that all ranks of this attempt share and no earlier attempt had. All ranks call it.
+
+    Args:
+        name: describes ranks in errors.
+
+    Raises:
+        PeerLost: a rank did not arrive in time.
+    """
+    if rank == 0:
+        return _announce(store, size, timeout_s, name)
+    nonce = secrets.token_hex(8)
+    try:
+        store.set(f"request/{rank}", nonce)
+        wait_for_keys(store, [f"answer/{nonce}"], timeout_s)
+        agreed: str = store.get(f"answer/{nonce}").decode()
+        store.set(f"confirmed/{agreed}/{rank}", "yes")
+    except UntrustedMessage:
+        raise
+    except RuntimeError as error:
+        raise PeerLost(f"{name([0])} has not joined after {timeout_s:g} s") from error
+    return agreed
+
+
+def _announce(store: Any, size: int, timeout_s: float, name: Callable[[Sequence[int]], str]) -> str:
+    """Answer every rank's newest request until all have confirmed the round."""
+    agreed, deadline = secrets.token_hex(8), ProgressDeadline(timeout_s)
+    missing, answered = list(range(1, size)), set[str]()
+    while missing := [rank for rank in missing if not store.check([f"confirmed/{agreed}/{rank}"])]:
+        if deadline.expired():
+            raise PeerLost(f"{name(missing)} {'has' if len(missing) == 1 else 'have'} not joined after {timeout_s:g} s")
+        nonces = {store.get(f"request/{rank}").decode() for rank in missing if store.check([f"request/{rank}"])}
+        for nonce in nonces - answered:
+            store.set(f"answer/{nonce}", agreed)
+        answered |= nonces
+        time.sleep(POLL_S)
+    return agreed
+
+
+# A Gloo barrier whose deadline moves while ranks make start-up progress.
+#
+# Gloo's own timeouts are fixed, and break the group when they pass. So a thread waits without one, and the caller
+# keeps the deadline. A peer that exits is still noticed at once.
+
+
+def barrier(group: Any, timeout_s: float) -> None:
+    """Return when all ranks of a Gloo group have called it.
+
+    Raises:
+        RuntimeError: a rank has gone away, or none has made progress for `timeout_s`. The group is then unusable.
+    """
+    peers = range(1, group.size()) if group.rank() == 0 else range(1)
+    token, errors = torch.zeros(1, dtype=torch.uint8, device="cpu"), list[RuntimeError]()
+
+    def meet() -> None:
+        try:
+            for transfer in (group.recv, group.send) if group.rank() == 0 else (group.send, group.recv):
+                for peer in peers:
+                    transfer([token], peer, _TAG).wait(_FOR_EVER)
+        except RuntimeError as error:
+            errors.append(error)
+
+    deadline, thread = ProgressDeadline(timeout_s), threading.Thread(target=meet, name="barrier", daemon=True)
+    thread.start()
+    try:
+        thread.join(deadline.poll_s)
+        while thread.is_alive():
+            if deadline.expired():
+                raise dist.DistError("timed out")
+            thread.join(deadline.poll_s)
+    except BaseException:
+        for peer in peers:  # a wait that times out closes the group's connections, which wakes the thread
+            with suppress(RuntimeError):
+                group.recv([token], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
+        thread.join(_WAKE_S)
+        raise
+    if errors:
+        raise errors[0]

@@ -26,6 +26,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.compat.collectives import AveragingGroup, connect, make_averaging_group
 from pipeline.errors import UserError
@@ -140,6 +141,7 @@ class LocalSGD(torch.optim.Optimizer):
             raise AttributeError(name)
         return getattr(self.local_optimizer, name)
 
+    @override
     def __reduce__(self) -> str:
         raise TypeError("a distributed optimizer cannot be pickled or copied; save optimizer.state_dict()")
 
@@ -168,6 +170,7 @@ class LocalSGD(torch.optim.Optimizer):
     def initial_step_method(self) -> str:
         return INITIAL_STEP_METHODS[0 if self._schedule.single_process else 1]
 
+    @override
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Step the local optimiser, then synchronise if it is due. Return the local step's result.
 
@@ -184,9 +187,11 @@ class LocalSGD(torch.optim.Optimizer):
             self._synchronise(sync_kind)
         return loss
 
+    @override
     def zero_grad(self, set_to_none: bool = True) -> None:
         self.local_optimizer.zero_grad(set_to_none)
 
+    @override
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a param group and broadcast the leader's values. Every process must call this at the same step."""
         before = len(self._shared())
@@ -197,6 +202,7 @@ class LocalSGD(torch.optim.Optimizer):
             self._anchors += [parameter.detach().clone() for parameter in new]
             self._velocities += [torch.zeros_like(parameter) for parameter in new]
 
+    @override
     def state_dict(self) -> dict[str, Any]:
         """Return the local optimiser's state plus that of local SGD; a plain optimiser can load the result."""
         mine: dict[str, Any] = {
@@ -213,6 +219,7 @@ class LocalSGD(torch.optim.Optimizer):
             mine["outer"] = {"anchors": self._anchors, "velocities": self._velocities}
         return {**self.local_optimizer.state_dict(), **mine}
 
+    @override
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the state of a `LocalSGD`, or of a plain optimiser, which leaves the step counter unchanged.
 

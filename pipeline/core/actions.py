@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
+from typing_extensions import override
+
 
 class Box(NamedTuple):
     """Label and colour of an action in the timeline. The colours are the colour-blind-safe palette of Okabe and Ito."""
@@ -144,6 +146,7 @@ class Action(NamedTuple):
     microbatch: int
     stage: int | None = None
 
+    @override
     def __str__(self) -> str:
         return f"{'' if self.stage is None else self.stage}{self.op.value}{self.microbatch}"
 

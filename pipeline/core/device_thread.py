@@ -7,6 +7,8 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from typing_extensions import override
+
 
 class DeviceThread(threading.Thread):
     """A daemon thread with its creator's current CUDA device. Does not import torch.
@@ -26,6 +28,7 @@ class DeviceThread(threading.Thread):
         cuda = sys.modules.get("torch.cuda")
         self._device = cuda.current_device() if cuda is not None and cuda.is_initialized() else 0
 
+    @override
     def run(self) -> None:
         if self._device:  # selecting GPU 0 would create a context for a worker on CPUs
             sys.modules["torch.cuda"].set_device(self._device)

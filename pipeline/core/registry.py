@@ -11,12 +11,14 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import Any, Generic, TypeVar
 
+from typing_extensions import override
+
 
 @dataclass(frozen=True, kw_only=True)
 class RegistryEntry:
-    """An implementation's entry point, `home` ("module:object"), and a short description, `help`."""
+    """An implementation's entry point, `entry_point` ("module:object"), and a short description, `help`."""
 
-    home: str
+    entry_point: str
     help: str
 
 
@@ -33,19 +35,22 @@ class FilteredNames(Collection[str], Generic[E]):
     def __init__(self, table: Mapping[str, E], predicate: Callable[[E], bool]) -> None:
         self._table, self._predicate = table, predicate
 
+    @override
     def __iter__(self) -> Iterator[str]:
         return (name for name, entry in self._table.items() if self._predicate(entry))
 
+    @override
     def __contains__(self, name: object) -> bool:
         return any(name == each for each in self)
 
+    @override
     def __len__(self) -> int:
         return sum(1 for _ in self)
 
 
 def load(entry: RegistryEntry) -> Any:
     """Import and return the object that an entry points to."""
-    module, name = entry.home.split(":")
+    module, name = entry.entry_point.split(":")
     return getattr(import_module(module), name)
 
 

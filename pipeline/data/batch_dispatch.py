@@ -36,7 +36,7 @@ class BatchDispatcher:
         # Stage 0 announces a batch before it starts the previous one; the last stage needs all batches of an update.
         self._ahead = 0 if stage else accumulate if stages > 1 else accumulate - 1
         self._segment = 0
-        self.life = 0  # the generation with which this pipeline takes part; the same on all stages
+        self.generation = 0  # the generation with which this pipeline takes part; the same on all stages
         self._known: dict[int, int] = {}
         self._next = 0  # the first k whose index is unknown
         self._requests: dict[int, Future[int | None]] = {}
@@ -86,15 +86,15 @@ class BatchDispatcher:
 
     def _announce(self, k: int, batch_index: int) -> None:
         if self._stages > 1:
-            message = (torch.tensor([k, batch_index, self.life]),)
+            message = (torch.tensor([k, batch_index, self.generation]),)
             for stage in range(1, self._stages):
                 self._transport.send(stage, "C", UNNUMBERED, message)
 
     def _receive(self, k: int) -> int:
         while True:
             (message,) = self._transport.recv(0, "C", UNNUMBERED)
-            number, batch_index, life = message.tolist()
-            if life >= self.life and number >= k:
+            number, batch_index, generation = message.tolist()
+            if generation >= self.generation and number >= k:
                 return int(batch_index)
 
 

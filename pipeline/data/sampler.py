@@ -24,6 +24,7 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.stateless_rng import draw
 from pipeline.data.epochs import START_OF_DATA, DataPosition
@@ -52,33 +53,33 @@ def sequential_order(size: int, *, epoch: int, seed: int) -> Tensor:
 
 
 def shard(
-    order: Tensor, *, pipelines: int, pipeline: int, batch_size: int, drop_last: bool, least: int = 1
+    order: Tensor, *, pipelines: int, pipeline: int, batch_size: int, drop_last: bool, min_samples: int = 1
 ) -> list[Tensor]:
-    """Return one pipeline's batches for an epoch in this `order`; a last batch smaller than `least` is dropped.
+    """Return one pipeline's batches for an epoch in this `order`; a last batch smaller than `min_samples` is dropped.
 
     >>> shard(torch.arange(7), pipelines=2, pipeline=1, batch_size=2, drop_last=False)
     [tensor([2, 3]), tensor([5])]
     """
-    count = _count_batches(len(order), pipelines * batch_size, pipelines, 0 if drop_last else least)
+    count = _count_batches(len(order), pipelines * batch_size, pipelines, 0 if drop_last else min_samples)
     return [_slice(order, batch, batch_size, pipelines, pipeline) for batch in range(count)]
 
 
-def _count_batches(size: int, global_batch: int, pipelines: int, least: int) -> int:
+def _count_batches(size: int, global_batch: int, pipelines: int, min_samples: int) -> int:
     full, rest = divmod(size, global_batch)
-    return full + (1 if least and rest // pipelines >= least else 0)
+    return full + (1 if min_samples and rest // pipelines >= min_samples else 0)
 
 
-def _apportion(samples: int, sizes: tuple[int, ...], least: int) -> list[int]:
-    """Divide at most `sum(sizes)` samples: `least` for each pipeline, and the rest in proportion to what it has left.
+def _apportion(samples: int, sizes: tuple[int, ...], min_samples: int) -> list[int]:
+    """Divide at most `sum(sizes)` samples: `min_samples` for each pipeline, the rest in proportion to its room.
 
     >>> _apportion(39, (64, 64, 16), 4)
     [16, 16, 7]
     """
-    rest, capacity = samples - least * len(sizes), sum(sizes) - least * len(sizes)
-    shares = [divmod(rest * (size - least), capacity) for size in sizes]
+    rest, capacity = samples - min_samples * len(sizes), sum(sizes) - min_samples * len(sizes)
+    shares = [divmod(rest * (size - min_samples), capacity) for size in sizes]
     by_remainder = sorted(range(len(sizes)), key=lambda pipeline: -shares[pipeline][1])
     longer = by_remainder[: rest - sum(whole for whole, _ in shares)]
-    return [least + whole + (pipeline in longer) for pipeline, (whole, _) in enumerate(shares)]
+    return [min_samples + whole + (pipeline in longer) for pipeline, (whole, _) in enumerate(shares)]
 
 
 def _even_part(samples: int, parts: int, part: int) -> tuple[int, int]:
@@ -108,12 +109,12 @@ class TrainSampler:
     Attributes:
         batch_size: per pipeline.
         batch_sizes: that of each pipeline, if they differ; `batch_size` is then the largest.
-        microbatches, least: every batch is split into exactly M = `microbatches` parts of at least `least` samples,
-            whose sizes differ by at most one. Micro-batch n is part n % M of batch n // M.
-        begun: where a resumed run starts, perhaps with another number of pipelines. The rest of that epoch is split
-            again, into batches from `first_batch` on, numbered so that the epoch ends where it normally does.
+        microbatches, min_samples: every batch is split into exactly M = `microbatches` parts of at least `min_samples`
+            samples, whose sizes differ by at most one. Micro-batch n is part n % M of batch n // M.
+        start_position: where a resumed run starts, perhaps with another number of pipelines. The rest of that epoch is
+            split again, into batches from `first_batch` on, numbered so that the epoch ends where it normally does.
         order: replaces the random `epoch_order`.
-        every_sample: train the last batch of an epoch whole, unless it has fewer than `least` samples.
+        every_sample: train the last batch of an epoch whole, unless it has fewer than `min_samples` samples.
 
     Raises:
         UserError: too few samples for one batch per pipeline, or a batch too small for its micro-batches.
@@ -124,10 +125,10 @@ class TrainSampler:
     pipelines: int = 1
     pipeline: int = 0
     microbatches: int = 1
-    least: int = 1
+    min_samples: int = 1
     seed: int = 0
     drop_last: bool = False
-    begun: DataPosition = START_OF_DATA
+    start_position: DataPosition = START_OF_DATA
     order: EpochOrder | None = None
     batch_sizes: tuple[int, ...] | None = None
     every_sample: bool = False
@@ -136,7 +137,7 @@ class TrainSampler:
         _check_positive(batch_size=self.batch_size, microbatches=self.microbatches)
         _check_pipeline(self.pipeline, self.pipelines)
         smallest = min(self.batch_sizes or (self.batch_size,))
-        if smallest < self.microbatches * self.least:
+        if smallest < self.microbatches * self.min_samples:
             raise UserError(self._too_small(smallest))
         if self.batch_sizes and self.size < self._global_batch:
             raise UserError(
@@ -154,10 +155,10 @@ class TrainSampler:
         return sum(self.batch_sizes) if self.batch_sizes else self.pipelines * self.batch_size
 
     def _too_small(self, batch_size: int) -> str:
-        enough, fewer = self.microbatches * self.least, batch_size // self.least
+        enough, fewer = self.microbatches * self.min_samples, batch_size // self.min_samples
         cut = f"a batch of {batch_size} cannot be split into {self.microbatches} micro-batches"
-        if self.least > 1:
-            cut += f" of {self.least} samples or more, without which BatchNorm has no variance"
+        if self.min_samples > 1:
+            cut += f" of {self.min_samples} samples or more, without which BatchNorm has no variance"
         remedy = f"give --batch-size {enough} or more"
         return f"{cut}; {remedy}" + (f", or --microbatches {fewer} or fewer" if fewer else "")
 
@@ -173,11 +174,11 @@ class TrainSampler:
             count = max(0, self.size - self.batches_per_epoch * self._global_batch)
         else:
             count = (self.size // self.pipelines - self.samples_per_epoch) * self.pipelines
-        if self.drop_last or self.least == 1 or not count:
+        if self.drop_last or self.min_samples == 1 or not count:
             return ""
         return (
             f"{count} of {self.size} samples are left out of every epoch, different ones each time: "
-            f"they would make a micro-batch of fewer than {self.least}, without which BatchNorm has no variance"
+            f"they would make a micro-batch of fewer than {self.min_samples}, without which BatchNorm has no variance"
         )
 
     @cached_property
@@ -187,9 +188,9 @@ class TrainSampler:
     def _batches(self, samples: int) -> int:
         """Return the number of batches that `samples` samples fill."""
         if self.every_sample and not self.drop_last:
-            return _count_batches(samples, self._global_batch, 1, self.least)
-        least = 0 if self.drop_last else self.microbatches * self.least
-        return _count_batches(samples, self._global_batch, self.pipelines, least)
+            return _count_batches(samples, self._global_batch, 1, self.min_samples)
+        min_samples = 0 if self.drop_last else self.microbatches * self.min_samples
+        return _count_batches(samples, self._global_batch, self.pipelines, min_samples)
 
     @property
     def samples_per_epoch(self) -> int:
@@ -205,9 +206,9 @@ class TrainSampler:
 
     @cached_property
     def first_batch(self) -> int:
-        """The number of the first batch after `begun`."""
-        left = self._batches(self.size - self.begun.samples)
-        return (self.begun.epoch + 1) * self.batches_per_epoch - left
+        """The number of the first batch after `start_position`."""
+        left = self._batches(self.size - self.start_position.samples)
+        return (self.start_position.epoch + 1) * self.batches_per_epoch - left
 
     def position(self, batch: int) -> DataPosition:
         """Return the position in the data before `batch`."""
@@ -216,10 +217,10 @@ class TrainSampler:
     def _before(self, batch: int) -> int:
         """Return the number of samples that all pipelines have read in this epoch before `batch`."""
         epoch, within = divmod(batch, self.batches_per_epoch)
-        begun = 0
-        if epoch == self.begun.epoch and self.begun.samples:
-            begun, within = self.begun.samples, batch - self.first_batch
-        return begun + within * self._global_batch
+        start_position = 0
+        if epoch == self.start_position.epoch and self.start_position.samples:
+            start_position, within = self.start_position.samples, batch - self.first_batch
+        return start_position + within * self._global_batch
 
     def epoch(self, batch: int) -> int:
         return batch // self.batches_per_epoch
@@ -247,7 +248,7 @@ class TrainSampler:
     @property
     def has_unequal_batch(self) -> bool:
         """Whether that holds for the last batch of the first epoch, which may be resumed, or of the later ones."""
-        return any(self.is_unequal((self.begun.epoch + n) * self.batches_per_epoch - 1) for n in (1, 2))
+        return any(self.is_unequal((self.start_position.epoch + n) * self.batches_per_epoch - 1) for n in (1, 2))
 
     def _lengths(self, before: int) -> list[int]:
         """Return the size of each pipeline's batch, after `before` samples of the epoch."""
@@ -255,13 +256,13 @@ class TrainSampler:
 
     def _share(self, before: int, pipeline: int, *, keep_tail: bool = False) -> _Share:
         """Return a pipeline's share of the batch that follows `before` samples of the epoch."""
-        samples, enough = min(self._global_batch, self.size - before), self.microbatches * self.least
+        samples, enough = min(self._global_batch, self.size - before), self.microbatches * self.min_samples
         if self.batch_sizes and samples >= enough * self.pipelines:
             lengths = _apportion(samples, self.batch_sizes, enough)
             return _Share(before + sum(lengths[:pipeline]), lengths[pipeline])
         shares = self.pipelines
         if self.every_sample:
-            shares = max(1, min(shares, samples // self.least))
+            shares = max(1, min(shares, samples // self.min_samples))
         elif not keep_tail:
             samples -= samples % shares
         start, length = _even_part(samples, shares, pipeline % shares)
@@ -301,7 +302,7 @@ class TrainSampler:
     def _bounds(self, batch: int, part: int) -> tuple[int, int]:
         """Return a micro-batch's range within its batch, as torch.tensor_split divides it."""
         length = self.batch_length(batch)
-        parts = max(1, min(self.microbatches, length // self.least))
+        parts = max(1, min(self.microbatches, length // self.min_samples))
         start, size = _even_part(length, parts, part) if part < parts else (length, 0)
         return start, start + size
 
@@ -330,24 +331,30 @@ class InterleavedSampler(TrainSampler):
         return TrainSampler(**_sampler_fields(self))
 
     @cached_property
+    @override
     def batches_per_epoch(self) -> int:
         return self._rows.batches_per_epoch * self._teams
 
     @cached_property
+    @override
     def first_batch(self) -> int:
         return self._rows.first_batch * self._teams
 
     @property
+    @override
     def samples_per_epoch(self) -> int:
         return self._rows.samples_per_epoch
 
     @property
+    @override
     def shortest(self) -> int:
         return self._rows.shortest
 
+    @override
     def _before(self, batch: int) -> int:
         return self._rows._before(batch // self._teams)
 
+    @override
     def _span(self, batch: int) -> _Share:
         reader = batch % self._teams * self.team + self.pipeline
         return self._share(self._before(batch), reader, keep_tail=self.keep_tail)

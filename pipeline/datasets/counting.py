@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map_only
+from typing_extensions import override
 
 from pipeline.core.log import get_logger
 from pipeline.datasets.seeding import seeded_for_loading
@@ -92,6 +93,7 @@ class _LossCalls(TorchFunctionMode):
         self.targets: list[tuple[Tensor, int]] = []
         self.ctc = False
 
+    @override
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if func in (F.cross_entropy, F.nll_loss):

@@ -10,9 +10,9 @@ from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
 
 @dataclass(frozen=True, kw_only=True)
 class DatasetEntry(RegistryEntry):
-    """A registered data set. `photos` marks ImageNet-style files, which get loader processes and its LR schedule."""
+    """A registered data set. `imagenet_style` files get loader processes and ImageNet's LR schedule."""
 
-    photos: bool = False
+    imagenet_style: bool = False
 
 
 CIFAR = "`--data DIR` with torchvision's `cifar-10-batches-py` or `cifar-100-python`"
@@ -20,58 +20,58 @@ SYNTHETIC_HELP = "generated images or tokens, for benchmarks"
 
 DATASETS: Mapping[str, dict[str, DatasetEntry]] = {  # by kind of sample
     "images": {
-        "cifar10": DatasetEntry(home="pipeline.datasets.vision.cifar:load_cifar10", help=CIFAR),
-        "cifar100": DatasetEntry(home="pipeline.datasets.vision.cifar:load_cifar100", help=CIFAR),
+        "cifar10": DatasetEntry(entry_point="pipeline.datasets.vision.cifar:load_cifar10", help=CIFAR),
+        "cifar100": DatasetEntry(entry_point="pipeline.datasets.vision.cifar:load_cifar100", help=CIFAR),
         "imagenet": DatasetEntry(
-            home="pipeline.datasets.vision.imagenet:load",
+            entry_point="pipeline.datasets.vision.imagenet:load",
             help="`--data DIR` with `train/` and `val/`, a folder per class; or `IMAGENET_TRAIN_ROOT` and "
             "`IMAGENET_VAL_ROOT`",
-            photos=True,
+            imagenet_style=True,
         ),
         "imagenet-lmdb": DatasetEntry(
-            home="pipeline.datasets.vision.imagenet_lmdb:load",
+            entry_point="pipeline.datasets.vision.imagenet_lmdb:load",
             help="`--data DIR` with `train.lmdb` and `val.lmdb`, as tensorpack packs them for ChocoSGD",
-            photos=True,
+            imagenet_style=True,
         ),
         "imagefolder": DatasetEntry(
-            home="pipeline.datasets.vision.imagefolder:load",
+            entry_point="pipeline.datasets.vision.imagefolder:load",
             help="`--data DIR` with `train/` and `val/` (or `test/`), any classes, any size",
-            photos=True,
+            imagenet_style=True,
         ),
         "recordio": DatasetEntry(
-            home="pipeline.datasets.recordio.images:load",
+            entry_point="pipeline.datasets.recordio.images:load",
             help="`--data DIR` with MXNet's `*train*.rec` and `*val*.rec`, or `--data FILE.rec`; "
             "`examples/mxnet/im2rec.py` creates them from directories",
-            photos=True,
+            imagenet_style=True,
         ),
         "digits": DatasetEntry(
-            home="pipeline.datasets.vision.digits:load",
+            entry_point="pipeline.datasets.vision.digits:load",
             help="scikit-learn's 1797 handwritten digits, upscaled to 32x32; nothing to download",
         ),
         "fashion-mnist": DatasetEntry(
-            home="pipeline.datasets.vision.fashion_mnist:load",
+            entry_point="pipeline.datasets.vision.fashion_mnist:load",
             help="70,000 images of clothes, from Debian's or Ubuntu's package `dataset-fashion-mnist`, or "
             "`--data DIR` with the four files",
         ),
-        "synthetic": DatasetEntry(home="pipeline.datasets.synthetic:load_images", help=SYNTHETIC_HELP),
+        "synthetic": DatasetEntry(entry_point="pipeline.datasets.synthetic:load_images", help=SYNTHETIC_HELP),
     },
     "tokens": {
-        "synthetic": DatasetEntry(home="pipeline.datasets.synthetic:load_tokens", help=SYNTHETIC_HELP),
+        "synthetic": DatasetEntry(entry_point="pipeline.datasets.synthetic:load_tokens", help=SYNTHETIC_HELP),
         "wiki": DatasetEntry(
-            home="pipeline.datasets.nlp.bert_shards:load",
+            entry_point="pipeline.datasets.nlp.bert_shards:load",
             help="`--data DIR` of HDF5 shards as NVIDIA's DeepLearningExamples writes them",
         ),
         "wikitext2": DatasetEntry(
-            home="pipeline.datasets.nlp.language_modeling:load_wikitext2",
+            entry_point="pipeline.datasets.nlp.language_modeling:load_wikitext2",
             help="for an lstm: `--data DIR` with `wiki.train.tokens` and `wiki.valid.tokens`, or torchtext's folder",
         ),
         "ptb": DatasetEntry(
-            home="pipeline.datasets.nlp.language_modeling:load_ptb",
+            entry_point="pipeline.datasets.nlp.language_modeling:load_ptb",
             help="for an lstm: `--data DIR` with the Penn Treebank's `ptb.train.txt` and `ptb.valid.txt`",
         ),
     },
 }
-PHOTOS = FilteredNames(DATASETS["images"], lambda data: data.photos)
+PHOTOS = FilteredNames(DATASETS["images"], lambda data: data.imagenet_style)
 
 
 def datasets_as_markdown() -> str:

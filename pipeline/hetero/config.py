@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from typing_extensions import override
+
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import flag
 from pipeline.hetero.emulator.spec import parse_emulate
@@ -24,6 +26,7 @@ class HeteroConfig(Config):
         None, "sleep instead of computing: FORWARD_MS,BACKWARD_MS[,PARAMETERS_MB]", metavar="MS,MS[,MB]"
     )
 
+    @override
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.hetero is not None:

@@ -46,7 +46,7 @@ class PreemptibleMachine:
         wait: Callable[[float], object] = time.sleep,
         trained: Callable[[], object] = lambda: None,
     ) -> None:
-        self._life = profile.life(where, int(environ.get("HETURUN_INCARNATION", "0")))
+        self._lifetime = profile.lifetime(where, int(environ.get("HETURUN_INCARNATION", "0")))
         self._end, self._wait = end, wait
         self._trained = trained if profile.leaving else lambda: None
         if threads and profile.leaving:
@@ -57,16 +57,18 @@ class PreemptibleMachine:
 
     def come_back(self) -> None:
         """Wait until the machine is available again."""
-        if self._life is not None and self._life.away_s > 0:
-            self._wait(self._life.away_s)
+        if self._lifetime is not None and self._lifetime.away_s > 0:
+            self._wait(self._lifetime.away_s)
 
     @contextmanager
     def until_preempted(self) -> Iterator[None]:
         """Kill the process if the machine is preempted inside this context."""
-        stays_s = threading.TIMEOUT_MAX if self._life is None else min(self._life.stays_s, threading.TIMEOUT_MAX)
+        stays_s = (
+            threading.TIMEOUT_MAX if self._lifetime is None else min(self._lifetime.stays_s, threading.TIMEOUT_MAX)
+        )
         timer = threading.Timer(stays_s, self._end)
         timer.daemon = True
-        if self._life is not None:
+        if self._lifetime is not None:
             timer.start()
         try:
             yield

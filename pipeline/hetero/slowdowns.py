@@ -233,7 +233,7 @@ class Preemption:
     def includes(self, where: Place) -> bool:
         return self.selector.includes(where) and (where.pipeline > 0 or self.selector.pipeline is not None)
 
-    def life(self, pipeline: int, number: int, *key: int) -> Lifetime:
+    def lifetime(self, pipeline: int, number: int, *key: int) -> Lifetime:
         """Return the lifetime of incarnation `number`; the first starts at once."""
         stream = (*key, pipeline, number)
         away_s = self.away_s.at(_drawn(*stream, 1)) if number else 0.0
@@ -319,14 +319,14 @@ class Slowdowns:
         stream = (self.seed, _SPELLS, source.stage)
         return min((link.rate(at_s, source.pipeline, *stream, i) for i, link in links), default=None)
 
-    def life(self, where: Place, number: int) -> Lifetime | None:
+    def lifetime(self, where: Place, number: int) -> Lifetime | None:
         """Return the lifetime of a pipeline's incarnation `number`, or None if it is never preempted."""
         lives = [
-            rule.life(where.pipeline, number, self.seed, _LIVES, i)
+            rule.lifetime(where.pipeline, number, self.seed, _LIVES, i)
             for i, rule in enumerate(self.leaving)
             if rule.includes(where)
         ]
-        return min(lives, key=lambda life: life.stays_s, default=None)
+        return min(lives, key=lambda lifetime: lifetime.stays_s, default=None)
 
     def first_s(self, places: Sequence[Place]) -> float:
         """Return the time of training at which any rule first takes effect in this layout."""
@@ -334,8 +334,8 @@ class Slowdowns:
             return 0.0
         firsts = [slow.first_s() for slow in self.slowdowns]
         for where in places:
-            life, stream = self.life(where, 0), (self.seed, _SPELLS)
-            firsts += [] if life is None else [life.stays_s]
+            lifetime, stream = self.lifetime(where, 0), (self.seed, _SPELLS)
+            firsts += [] if lifetime is None else [lifetime.stays_s]
             spells = enumerate(self.spells)
             firsts += [each.first_s(where.pipeline, *stream, i) for i, each in spells if each.selector.includes(where)]
             links = [

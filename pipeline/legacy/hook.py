@@ -13,6 +13,8 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
+from typing_extensions import override
+
 from pipeline.legacy.modules import MOVED_MODULES
 from pipeline.legacy.names import OLD_NAMES
 
@@ -78,6 +80,7 @@ class _MovedModuleLoader:
 class _OldNamesLoader(SourceFileLoader):
     """Loads a current module as usual, then adds its old names."""
 
+    @override
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
         _add_old_names(module, OLD_NAMES[self.name])

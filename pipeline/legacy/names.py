@@ -123,7 +123,7 @@ OLD_NAMES: dict[str, dict[str, str]] = {
     "pipeline.placement": {"Offer": "AvailableDevice"},
     "pipeline.replicas.collectives": {"FixedCollectives": "StaticCollectives"},
     "pipeline.replicas.elastic_collectives": {"CoordinatedCollectives": "ElasticCollectives"},
-    "pipeline.replicas.p2p.flow_control": {"QUESTIONS": "pipeline.coordination.rpc.messages:REQUESTS"},
+    "pipeline.replicas.p2p.rpc_connection": {"QUESTIONS": "pipeline.coordination.rpc.messages:REQUESTS"},
     "pipeline.report": {
         "Curve": "pipeline.report.plots:Curve",
         "RankReport": "pipeline.report.summary:RankReport",

@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from transformers import BertConfig
 from transformers.activations import ACT2FN
 from transformers.models.bert import modeling_bert
+from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.bert_config import BertShape, read_shape
@@ -150,6 +151,7 @@ class Head(nn.Module):
         # One bias under transformers' two names for it; predictions.bias itself takes no part in its forward.
         self.cls.predictions.bias = self.cls.predictions.decoder.bias
 
+    @override
     def forward(self, hidden: Tensor, mask: Tensor) -> Tensors:
         scores, sentence = self.cls(hidden, self.bert.pooler(hidden))
         return scores, sentence

@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from pipeline.core.host_data import MARK, is_host_data
 from pipeline.errors import UserError
@@ -153,10 +154,12 @@ def is_differentiable(tensor: Tensor) -> bool:
 
 class _Writable(torch.autograd.Function):
     @staticmethod
+    @override
     def forward(ctx: Any, leaf: Tensor) -> Tensor:
         return leaf.detach()
 
     @staticmethod
+    @override
     def backward(ctx: Any, gradient: Tensor) -> Tensor:
         return gradient
 

@@ -6,6 +6,8 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
+from typing_extensions import override
+
 from pipeline.core.config.base import Config
 from pipeline.core.limits import MAX_NUMBER_IN_MODEL_NAME, shorten
 from pipeline.core.options.flags import NAMES, flag, flags_of, option
@@ -53,6 +55,7 @@ class ModelConfig(Config):
     )
     init_partial: bool = flag(False, "with --init, reinitialise heads that have another size or task")
 
+    @override
     def __post_init__(self) -> None:
         self._check_size()  # before the name is looked up, which converts its numbers
         super().__post_init__()

@@ -17,6 +17,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from pipeline.core.renamed import renamed_fields
 from pipeline.models.labels import IGNORE_INDEX, as_targets
 from pipeline.models.layered import Tensors
 
@@ -54,7 +55,7 @@ class Criterion(Protocol):
     Attributes:
         names: the keys of the sums, including "samples".
         uneven: whether two batches of the same size may have different normalisers.
-        wording: the format of the log lines.
+        log_format: the format of the log lines.
     """
 
     @property
@@ -62,7 +63,7 @@ class Criterion(Protocol):
     @property
     def uneven(self) -> bool: ...
     @property
-    def wording(self) -> LogFormat: ...
+    def log_format(self) -> LogFormat: ...
 
     def count(self, targets: Tensors) -> Tensors:
         """Return the normalisers of a WHOLE batch, as 0-dimensional float tensors on the targets' device."""
@@ -74,6 +75,7 @@ class Criterion(Protocol):
         """Compute "loss" and the other logged metrics from accumulated sums; they are NaN without samples."""
 
 
+@renamed_fields(wording="log_format")
 class Classification:
     """Softmax cross entropy, averaged as `F.cross_entropy` does over the labels that are not ignored.
 
@@ -91,7 +93,7 @@ class Classification:
         *,
         label_smoothing: float = 0.0,
         top_k: tuple[int, ...] = (1,),
-        wording: LogFormat = CLASSIFICATION_FORMAT,
+        log_format: LogFormat = CLASSIFICATION_FORMAT,
         ignore_index: int | None = IGNORE_INDEX,
     ) -> None:
         if not 0.0 <= label_smoothing < 1.0:
@@ -103,7 +105,7 @@ class Classification:
         self.names = ("loss", "samples", "correct", *(f"correct{k}" for k in self.top_k))
         self.ignore_index = ignore_index
         self.uneven = ignore_index is not None
-        self.wording = wording
+        self.log_format = log_format
 
     def count(self, targets: Tensors) -> Tensors:
         """Return (number of labels that are not ignored,), plus the number of distributions if labels may be soft.
@@ -145,6 +147,7 @@ class Classification:
         return result | {f"acc{k}": mean_of(sums, f"correct{k}", samples) for k in self.top_k}
 
 
+@renamed_fields(wording="log_format")
 class BertPretraining:
     """Masked language model plus next sentence (Devlin et al. 2018, arXiv:1810.04805).
 
@@ -158,7 +161,7 @@ class BertPretraining:
         self.ignore = ignore
         self.names = ("samples", "lm", "masked", "correct", "ns", "ns_correct")
         self.uneven = True
-        self.wording = LogFormat(  # as in SDPipe, including the two spaces after the loss
+        self.log_format = LogFormat(  # as in SDPipe, including the two spaces after the loss
             "{epoch} TRAIN loss {loss:.4f}  lm {lm:.4e} ns {ns:.4e} lr {lr:.4e}, time {seconds:.4f}",
             EVAL,
             "loss={loss:f}",
@@ -197,6 +200,7 @@ class BertPretraining:
         return {"loss": lm + ns, "lm": lm, "ns": ns, **hits}
 
 
+@renamed_fields(wording="log_format")
 class NextWord:
     """Softmax cross entropy of the next word, averaged over the words of the batch.
 
@@ -211,7 +215,7 @@ class NextWord:
         self.ignore = ignore
         self.names = ("samples", "words", "loss", "ppl", "correct")
         self.uneven = False
-        self.wording = LANGUAGE_MODEL_FORMAT
+        self.log_format = LANGUAGE_MODEL_FORMAT
 
     def count(self, targets: Tensors) -> Tensors:
         """Return (number of words, at least 1,)."""

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
+from typing_extensions import override
 
 from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
@@ -149,6 +150,7 @@ class Chain(nn.Module):
         self.links = nn.ModuleList(modules)
         self._sequential = sequential
 
+    @override
     def forward(self, *tensors: Tensor) -> Tensor | Tensors:
         result: Tensor | Tensors = from_inputs(tensors)
         for link in self.links:

@@ -20,6 +20,7 @@ from functools import partial
 
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.models.registry import numbers_of
@@ -36,6 +37,7 @@ class Encoder(nn.Embedding):
         nn.init.uniform_(self.weight, -RANGE, RANGE)
         self.dropout = nn.Dropout(dropout)
 
+    @override
     def forward(self, tokens: Tensor, places: Tensor) -> Tensors:  # type: ignore[override]
         return self.dropout(super().forward(tokens)), places
 
@@ -59,11 +61,13 @@ class LstmLayer(nn.Module):
             self.register_buffer(name, torch.zeros(2, places, width), persistent=False)
         self.dropout = nn.Dropout(dropout)
 
+    @override
     def train(self, mode: bool = True) -> LstmLayer:
         if not mode:
             self.evaluation_states.zero_()
         return super().train(mode)
 
+    @override
     def forward(self, words: Tensor, places: Tensor) -> Tensors:
         if words.is_cpu and torch.is_autocast_enabled("cpu"):  # CPU autocast has no LSTM kernel for mixed dtypes
             words = words.to(torch.get_autocast_dtype("cpu"))
@@ -94,6 +98,7 @@ class Decoder(nn.Linear):
         nn.init.uniform_(self.weight, -RANGE, RANGE)
         nn.init.zeros_(self.bias)
 
+    @override
     def forward(self, words: Tensor, places: Tensor) -> Tensor:  # type: ignore[override]
         return super().forward(words)
 

@@ -6,6 +6,7 @@ from functools import partial
 
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel, Tensors
 
@@ -22,6 +23,7 @@ class MlpLayer(nn.Module):
         self.activation = ACTIVATIONS[activation]()
         self.dropout = nn.Dropout(dropout) if dropout > 0 else nn.Identity()
 
+    @override
     def forward(self, x: Tensor) -> Tensor:  # (batch, ...) is flattened to (batch, inputs)
         y: Tensor = self.dropout(self.activation(self.norm(self.linear(x.flatten(1)))))
         return y
@@ -34,6 +36,7 @@ class MlpHead(nn.Module):
         super().__init__()
         self.linear = nn.Linear(inputs, outputs)
 
+    @override
     def forward(self, x: Tensor) -> Tensor:
         y: Tensor = self.linear(x)
         return y

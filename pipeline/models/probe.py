@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch._subclasses.fake_tensor import unset_fake_temporarily
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
+from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.global_rng import kept_generators
@@ -169,6 +170,7 @@ class Probe(TorchFunctionMode):
         set_value(original.tensor, placeholder(original.value.shape, original.value.dtype, self.device))
         original.aliases.clear()
 
+    @override
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs, name = kwargs or {}, function_name(function)
         if name in METADATA or name in GRAD_FLAGS:

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor, nn
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.autograd.graph import get_gradient_edge
+from typing_extensions import override
 
 from pipeline.core.activation_compression import MIN_VALUES
 from pipeline.core.host_data import is_host_data
@@ -49,6 +50,7 @@ class _AsAStage(nn.Module):
         self._last = index == len(model.blocks) - 1
         self._call = caller(module, sequential=model.blocks[index].sequential)
 
+    @override
     def forward(self, *tensors: Tensor) -> Tensors:
         value = self._call(unpack(tuple(map(writable, tensors))) if self._index else from_inputs(tensors))
         if self._last:

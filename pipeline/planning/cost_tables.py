@@ -85,8 +85,8 @@ class CostTables:
 
     def held(self, stages: int) -> list[tuple[int, int, int]]:
         """Return each stage's peak number of weight versions, of micro-batches in flight, and of half-run backwards."""
-        shape = PipelineSpec(stages=stages, microbatches=self.strategy.microbatches)
-        return [_held_by(self.strategy, shape, worker) for worker in range(stages)]
+        spec = PipelineSpec(stages=stages, microbatches=self.strategy.microbatches)
+        return [_held_by(self.strategy, spec, worker) for worker in range(stages)]
 
     def passes(self, stage: int, stages: int) -> Floats:
         """Return (kind, i, j) seconds per batch of a stage's forwards and backwards, with recomputation and bubble."""
@@ -106,11 +106,11 @@ class CostTables:
     def _recomputed_of(self, stages: int) -> set[int]:
         if stages not in self._recomputed:
             strategy, schedule = self.strategy, self.strategy.definition
-            shape = PipelineSpec(
+            spec = PipelineSpec(
                 stages=stages, stages_per_worker=strategy.stages_per_worker, microbatches=strategy.microbatches
             )
             self._recomputed[stages] = {
-                stage for worker in range(shape.workers) for stage in recomputed_stages(schedule, shape, worker)
+                stage for worker in range(spec.workers) for stage in recomputed_stages(schedule, spec, worker)
             }
         return self._recomputed[stages]
 
@@ -212,9 +212,9 @@ def _before(size: int) -> NDArray[np.bool_]:
     return np.arange(size)[:, None] < np.arange(size)[None, :]
 
 
-def _held_by(strategy: Strategy, shape: PipelineSpec, worker: int) -> tuple[int, int, int]:
-    batches = -(-2 * shape.stages // shape.microbatches)  # until the pipe is full
-    order = list(updates_of(strategy.definition, shape, worker, range(batches * shape.microbatches)))
+def _held_by(strategy: Strategy, spec: PipelineSpec, worker: int) -> tuple[int, int, int]:
+    batches = -(-2 * spec.stages // spec.microbatches)  # until the pipe is full
+    order = list(updates_of(strategy.definition, spec, worker, range(batches * spec.microbatches)))
     in_flight = accumulate(action.op.traits.begins_graph - action.op.traits.ends_graph for action in order)
     split = accumulate(action.op.traits.makes_input_gradients - action.op.traits.ends_graph for action in order)
     return peak_versions(order), max(in_flight), max(split)

@@ -11,6 +11,8 @@ from concurrent.futures import Future
 from queue import SimpleQueue
 from typing import Protocol
 
+from typing_extensions import override
+
 from pipeline.coordination.rpc.future import DeadlineFuture
 from pipeline.core.device_thread import DeviceThread
 
@@ -32,12 +34,15 @@ class _Succeeded(Future[None]):
         super().__init__()
         self.set_result(None)
 
+    @override
     def done(self) -> bool:
         return True
 
+    @override
     def result(self, timeout: float | None = None) -> None:
         return None
 
+    @override
     def exception(self, timeout: float | None = None) -> None:
         return None
 

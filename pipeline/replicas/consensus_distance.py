@@ -56,7 +56,7 @@ class ConsensusProbe:
 
     Args:
         read: returns the flat weights, (n,).
-        tell: called with (update, distance) on the logging rank.
+        report: called with (update, distance) on the logging rank.
     """
 
     def __init__(
@@ -66,9 +66,9 @@ class ConsensusProbe:
         *,
         every: int,
         stages: int,
-        tell: Callable[[int, float], object],
+        report: Callable[[int, float], object],
     ) -> None:
-        self._gather, self._read, self._on_distance = gather, read, tell
+        self._gather, self._read, self._on_distance = gather, read, report
         self._every, self._stages = every, stages
         self._last: int | None = None  # the last update that was handled
         self._pending: dict[int, Future[Rows | None]] = {}

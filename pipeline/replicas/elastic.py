@@ -174,7 +174,7 @@ class ElasticReplicas:
         self._catch_up_on_cuts(welcome.segment)
         self._probe.reset()
         self._health.rejoined()
-        self._dispatcher.life = welcome.generation
+        self._dispatcher.generation = welcome.generation
         if copied < welcome.segment < len(self._segments.sync_points):
             # The other stages may have begun the segment, and wait for this one. So it runs the segment even if it is
             # fenced or the job ends while it copies: all stages drain, and meet the same error at the final average.

@@ -14,7 +14,7 @@ import json
 import os
 import secrets
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -22,13 +22,12 @@ from typing import TYPE_CHECKING, Any
 
 from pipeline.cluster.channel import OUTAGE_S
 from pipeline.cluster.json_collectives import broadcast_value, from_envelope, to_envelope
+from pipeline.cluster.launcher_client import COORDINATOR_SILENT, successor_key
 from pipeline.cluster.progress import ProgressDeadline, naming_stalled_phases
 from pipeline.cluster.rendezvous import read_value
 from pipeline.cluster.world import World
 from pipeline.coordination.rpc.client import Client
-from pipeline.coordination.rpc.downsample import fit
 from pipeline.coordination.rpc.errors import Welcome
-from pipeline.coordination.rpc.failover import follow_successors, report_silence
 from pipeline.coordination.rpc.messages import FRAME_BYTES, JobRules
 from pipeline.coordination.state.gather import add_up
 from pipeline.core.device_thread import DeviceThread
@@ -62,6 +61,14 @@ logger = get_logger(__name__)
 MESSAGE_BYTES = FRAME_BYTES - (16 << 10)  # limit of a value, leaving space for the message's header
 RECEIVED_BYTES = 32 << 20  # limit of all workers' values, which the coordinator forwards as one message
 NEWEST = ("spans",)  # lists that keep their end when too long; others are downsampled evenly
+
+
+FOR_EVER_S = 1e9  # a job may never need a successor; the client's own deadlines bound every wait for one
+
+
+SHORT = 16  # lists are never cut below this length, since rows and pairs are lists too
+
+_encode = json.JSONEncoder(separators=(",", ":")).encode
 
 
 def share_bytes(workers: int) -> int:
@@ -329,13 +336,13 @@ class ElasticCollectives:
     def metrics_channel(self) -> MetricsExchange:
         return AsynchronousExchange(self, self.is_logging_rank)
 
-    def tell(self, value: Any) -> None:
+    def send_to_logger(self, value: Any) -> None:
         """Send a value to the logging rank without waiting."""
-        self.elastic_group.client.tell(value)
+        self.elastic_group.client.send_to_logger(value)
 
-    def told(self) -> list[Any]:
+    def received_values(self) -> list[Any]:
         """Return the values that were sent to this rank since the last call."""
-        return self.elastic_group.client.told()
+        return self.elastic_group.client.received_values()
 
     def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
         """Sum over the live last stages; a pipeline that is fenced or has lost the coordinator gets its own values.
@@ -429,3 +436,74 @@ class ElasticCollectives:
             carrier.close()
         self.world.close()
         self._joined = False
+
+
+def report_silence(publish: Callable[[str, str], None], number: int) -> None:
+    """Ask the launcher to check coordinator `number`."""
+    with suppress(ConnectionError):  # `follow_successors` notices that the launcher is gone
+        publish(COORDINATOR_SILENT, str(number))
+
+
+def follow_successors(lookup: Callable[..., str], client: Client) -> None:
+    """Point `client` at each new coordinator, until the launcher gives up or is gone. Run it on a daemon thread."""
+    number = 0
+    try:
+        while successor := lookup(successor_key(number), timeout_s=FOR_EVER_S):
+            text, address = successor.split()
+            number = int(text)
+            client.replace_coordinator(number, address)
+    except ConnectionError:
+        client.expect_no_successor()
+    else:
+        client.give_up_coordinator("heturun could not replace it")
+
+
+# Fit JSON values into a size limit by downsampling their long lists, all to the same length.
+#
+#     {"curve": [100,000 points], "lost": [3]}   ──►   {"curve": [512 points, with the first and last], "lost": [3]}
+#
+# The rule needs no key names, so it also covers fields that are added to a report later.
+
+
+def fit(values: Any, limit_bytes: int, *, newest: Collection[str] = ()) -> Any:
+    """Return `values`, downsampled as far as needed for their JSON text to have at most `limit_bytes`.
+
+    Args:
+        newest: keys of the lists that keep their last entries instead of evenly spaced ones.
+
+    Raises:
+        ValueError: they do not fit even with short lists.
+    """
+    length = min(_longest(values), limit_bytes)
+    while (size := len(_encode(values))) > limit_bytes:
+        if length <= SHORT:
+            raise ValueError(f"{size} bytes without a list of more than {SHORT} entries; {limit_bytes} are taken")
+        length = max(SHORT, length // 2)
+        values = thinned(values, length, newest)
+    return values
+
+
+def thinned(values: Any, length: int, newest: Collection[str] = (), *, end: bool = False) -> Any:
+    """Cut every list in `values` to at most `length` evenly spaced entries, including the first and the last.
+
+    >>> thinned({"curve": [0, 1, 2, 3, 4, 5, 6, 7, 8], "spans": [1, 2, 3, 4]}, 3, ["spans"])
+    {'curve': [0, 4, 8], 'spans': [2, 3, 4]}
+    """
+    if isinstance(values, dict):
+        return {key: thinned(value, length, newest, end=key in newest) for key, value in values.items()}
+    if not isinstance(values, list | tuple):
+        return values
+    count = len(values)
+    if count > length:
+        last = max(1, length - 1)
+        values = values[-length:] if end else [values[number * (count - 1) // last] for number in range(length)]
+    return [thinned(value, length, newest) for value in values]
+
+
+def _longest(values: Any) -> int:
+    """Return the length of the longest list in `values`."""
+    if isinstance(values, dict):
+        return max(map(_longest, values.values()), default=0)
+    if isinstance(values, list | tuple):
+        return max(len(values), max(map(_longest, values), default=0))
+    return 0

@@ -86,7 +86,7 @@ class StageVector:
             for slot in slots:
                 leaves[slot].data.copy_(weights.slots[slot].view(flats))
 
-        weights.coming = wait
+        weights.pending = wait
         weights.change(replace)
 
     @torch.no_grad()

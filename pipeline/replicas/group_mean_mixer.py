@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
+from typing_extensions import override
+
 from pipeline.errors import GroupBroken
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.mixers import Mixer
@@ -64,12 +66,14 @@ class GroupMeanMixer(Mixer):
         self._backward_began: float | None = None
         self._asked_early = False
 
+    @override
     def before_last_backward(self) -> None:
         if self._asks_early and self._backwards.short:
             super()._ask()
             self._asked_early = True
         self._backward_began = self._now()
 
+    @override
     def _ask(self) -> None:
         if self._backward_began is not None:
             self._backwards.record(self._now() - self._backward_began)
@@ -77,6 +81,7 @@ class GroupMeanMixer(Mixer):
             super()._ask()
         self._backward_began, self._asked_early = None, False
 
+    @override
     def _start(self) -> None:
         context, carrier = self._comm_context, self._comm_context.carrier
         if not isinstance(carrier, SharedMemoryCarrier) or not self._weights.is_one_buffer:

@@ -17,6 +17,7 @@ from typing import Any, Protocol
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Group, Peer
 from pipeline.replicas.background import BackgroundRunner
@@ -104,7 +105,7 @@ class Mixer:
 
     # --- called by the executor
 
-    def pace(self, microbatch: int) -> None:
+    def wait_for_staleness(self, microbatch: int) -> None:
         if self._sync.needs_refresh(microbatch):
             started = self._now()
             self._carry_out(MixPoint.DRAIN)
@@ -291,6 +292,7 @@ class ReceivingMixer(Mixer):
 
     _weights: StageVector
 
+    @override
     def mix(self) -> None:
         started, step, rate = self._now(), self.step, self._rate
         x = self._snapshot()  # waits for the weights that are still arriving
@@ -319,6 +321,7 @@ class DirectMixer(Mixer):
         super().__init__(*arguments, **keywords)
         self._x = self._x.new_empty(0)
 
+    @override
     def _snapshot(self) -> Tensor:
         return self._weights.flat_weights()
 

@@ -18,6 +18,7 @@ from typing import Any, Protocol
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.reducer import SynchroniserReducer
@@ -49,6 +50,7 @@ class ResetMomentum(KeepMomentum):
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
 
+    @override
     def mixed(self, learning_rate: float) -> None:
         self._stage.reset_momentum()
 

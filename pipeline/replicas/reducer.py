@@ -373,7 +373,7 @@ class SynchroniserReducer:
         arriving = IncomingVector(flat)
         arriving.fill_with(lambda: drive_generator(generator, self._comm_context, arriving), background_runner)
         arriving.wait(1)
-        self._weights.coming = self._comm_context.stats.timed(arriving.wait, self._now)
+        self._weights.pending = self._comm_context.stats.timed(arriving.wait, self._now)
         return flat
 
     def _join(self) -> Group | None:

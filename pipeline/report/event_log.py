@@ -1,6 +1,6 @@
 """A worker's event log, one timestamped JSON line per event, for analysing a job after faults.
 
-    HETURUN_DIARY=DIR heturun ...           DIR/p2.s0.i1.jsonl: stage 0 of pipeline 2, after one restart;
+    HETURUN_EVENT_LOG=DIR heturun ...           DIR/p2.s0.i1.jsonl: stage 0 of pipeline 2, after one restart;
                                             DIR/server0.i0.jsonl: a parameter server, with its ledger at the end
     {"event": "update", "time": 1754.25, "k": 40, "ticket": 113, "mixed": 37}       "ticket" is the global batch index
 
@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-VARIABLE = "HETURUN_DIARY"
+VARIABLE = "HETURUN_EVENT_LOG"
 
 
 class EventLog:
@@ -38,7 +38,7 @@ class EventLog:
     @classmethod
     def named(cls, name: str) -> EventLog:
         """Open the log of any process by name, in that directory."""
-        folder = os.environ.get(VARIABLE)
+        folder = os.environ.get(VARIABLE) or os.environ.get("HETURUN_DIARY")  # its name in earlier releases
         if not folder:
             return cls(None)
         Path(folder).mkdir(parents=True, exist_ok=True)

@@ -103,7 +103,7 @@ class LiveStats:
         if now >= self._due:
             self._mark(now, samples)
 
-    def pace(self) -> RecentThroughput | None:
+    def throughput(self) -> RecentThroughput | None:
         """Return the recent rates, or None before the first updates."""
         return throughput_of(self._marks, self._time())
 

@@ -191,7 +191,7 @@ class MetricsLogger:
         """
         means = self._criterion.means(sums)
         speed = samples / seconds if seconds > 0 else 0.0
-        shown = self._criterion.wording.window.format(**means)
+        shown = self._criterion.log_format.window.format(**means)
         if shown:
             self.info(speed_line(epoch, batch, samples_per_s=speed, shown=shown))
         values = {"samples_per_s": speed, "step_s": seconds / max(1, update - self._update), **means, "lr": lr}
@@ -202,7 +202,7 @@ class MetricsLogger:
     def epoch(self, *, epoch: int, update: int, sums: Sums, lr: float, seconds: float, **extra: Any) -> None:
         """Log the end of an epoch; `sums` covers all its batches on all replicas."""
         means = self._criterion.means(sums)
-        self.info(self._criterion.wording.train.format(epoch=epoch, lr=lr, seconds=seconds, **means))
+        self.info(self._criterion.log_format.train.format(epoch=epoch, lr=lr, seconds=seconds, **means))
         values = {"epoch": epoch, "update": update, **means, "lr": lr, "seconds": seconds}
         self._write("train", {**values, "samples": sums.get("samples", 0.0), **extra})
 
@@ -218,7 +218,7 @@ class MetricsLogger:
     def validation(self, *, epoch: int, update: int, sums: Sums, **extra: Any) -> None:
         """Log a validation; `sums` covers the whole validation set."""
         means = self._criterion.means(sums)
-        self.info(self._criterion.wording.validation.format(epoch=epoch, **means))
+        self.info(self._criterion.log_format.validation.format(epoch=epoch, **means))
         self.validations.append((update, means["loss"]))
         if self.sent.bytes and "acc" in means:
             self.reached.append((self.sent.bytes, means["acc"]))

@@ -91,8 +91,8 @@ class RankReport:
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> RankReport:
         """Rebuild a report from `to_values`; the spans' actions become strings."""
-        stretches = tuple((begin, end) for begin, end in values.get("stretches", ()))
-        return cls(**{**values, "stretches": stretches, "spans": tuple(spans_from_values(values["spans"]))})
+        intervals = tuple((begin, end) for begin, end in values.get("stretches", ()))
+        return cls(**{**values, "stretches": intervals, "spans": tuple(spans_from_values(values["spans"]))})
 
 
 def peak_memory_bytes(device: str) -> int:

@@ -94,10 +94,10 @@ class SynchronousExchange:
 class Reporter(Protocol):
     """A non-blocking channel to the logging rank, and blocking sums over pipelines."""
 
-    def tell(self, value: Any) -> None:
+    def send_to_logger(self, value: Any) -> None:
         """Send a JSON value to the logging rank."""
 
-    def told(self) -> list[Any]:
+    def received_values(self) -> list[Any]:
         """Return the values received since the last call, on the logging rank."""
 
     def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]: ...
@@ -116,10 +116,12 @@ class AsynchronousExchange:
     def share(self, own: list[Row]) -> list[Row]:
         if not self._is_logging_rank():
             if own:
-                self._post.tell([[update, finite(sums)] for update, sums in own])
+                self._post.send_to_logger([[update, finite(sums)] for update, sums in own])
             return own
-        told = (row for rows in self._post.told() for row in rows)
-        return own + [(update, {name: _number(value) for name, value in sums.items()}) for update, sums in told]
+        received_values = (row for rows in self._post.received_values() for row in rows)
+        return own + [
+            (update, {name: _number(value) for name, value in sums.items()}) for update, sums in received_values
+        ]
 
 
 class TrainingLog:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from typing_extensions import override
+
 from pipeline.core.config.optimizer import OptimizerConfig
 from pipeline.core.config.training import TrainingConfig
 from pipeline.core.options.flags import flag
@@ -46,6 +48,7 @@ class ScheduleConfig(TrainingConfig):
         choices=("exact", "lagged"),
     )
 
+    @override
     def __post_init__(self) -> None:
         super().__post_init__()
         may_split = self.pipeline in SPLITTING or is_plugin(self.pipeline)

@@ -107,8 +107,8 @@ class PipelineSpec:
         other = stage + traits.hop
         if not 0 <= other < self.stages or worker_of(other, self.workers) == worker:
             return None
-        lap = max(stage, other) // self.workers
-        return Partner(worker_of(other, self.workers), f"{channel}{lap or ''}")
+        chunk = max(stage, other) // self.workers
+        return Partner(worker_of(other, self.workers), f"{channel}{chunk or ''}")
 
     def _other_end(self, action: Action, worker: int) -> int:
         """Return the other worker on the action's tied-weight link."""

@@ -13,11 +13,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from pipeline.core.actions import Action, Op
-from pipeline.schedules.asynchronous import with_delayed_weights, with_lagged_norm
 from pipeline.schedules.launch_order import launch_order, most_received_ahead, with_exchanges
 from pipeline.schedules.orders import Program, Schedule, one_forward_one_backward
 from pipeline.schedules.passes import (
     with_borrowed_weights,
+    with_delayed_weights,
+    with_lagged_norm,
     with_mixing,
     with_norm,
     with_owned_weights,

@@ -14,6 +14,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
+from typing_extensions import override
+
 from pipeline.core.actions import Action, Op
 from pipeline.core.trace import Span
 from pipeline.errors import DeadlockError
@@ -56,6 +58,7 @@ class _Runner:
         self.at = next(self.actions, None)
         self.holds_several |= self.at is not None and self.at.stage is not None and not _names_no_stage(self.at)
 
+    @override
     def __str__(self) -> str:
         return f"{'worker' if self.holds_several else 'stage'} {self.place[1]}"
 
@@ -137,6 +140,7 @@ class _BlockingRun(_Run):
     held: dict[tuple[WorkerId, int], list[Action]] = field(default_factory=dict)  # by sender and peer
     released: dict[WorkerId, float] = field(default_factory=dict)  # worker -> time of its completed exchange
 
+    @override
     def ready_at(self, worker: _Runner, action: Action) -> float | None:
         if action.op.traits.is_exchange:
             return self.released.pop(worker.place) if worker.place in self.released else self._exchange(worker, action)
@@ -146,6 +150,7 @@ class _BlockingRun(_Run):
             return max(arrived.values()) if len(arrived) * self.spec.workers == len(self.workers) else None
         return super().ready_at(worker, action)
 
+    @override
     def send(self, worker: _Runner, action: Action) -> None:
         partner = self.spec.partner(action, worker.place[1])
         assert partner is not None

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.modules.batchnorm import _BatchNorm, _LazyNormBase, _NormBase
+from typing_extensions import override
 
 from pipeline.errors import UserError
 
@@ -31,6 +32,7 @@ class DeferredBatchNorm(_BatchNorm):
     _deviations: Tensor
     _count: Tensor
 
+    @override
     def forward(self, input: Tensor) -> Tensor:  # (batch, channels, ...)
         if not self.training or self.running_mean is None:
             return super().forward(input)

@@ -107,7 +107,7 @@ class WeightMixer(Protocol):
 
     step: int
 
-    def pace(self, microbatch: int) -> None:
+    def wait_for_staleness(self, microbatch: int) -> None:
         """Before a forward: block until the weights are fresh enough for it."""
 
     def before_last_backward(self) -> None:
@@ -132,7 +132,7 @@ class NoMixer:
     def __init__(self) -> None:
         self.step = 0
 
-    def pace(self, microbatch: int) -> None:
+    def wait_for_staleness(self, microbatch: int) -> None:
         return None
 
     def before_last_backward(self) -> None:
@@ -156,7 +156,7 @@ _POSTED = frozenset(op for op in Op if op.traits.receives and op.traits.hop)  # 
 
 
 class Executor:
-    """Runs programs for worker `position` of the pipeline that `shape` describes.
+    """Runs programs for worker `position` of the pipeline that `spec` describes.
 
     Args:
         ties: the tied parameters that its links carry. If `tie` is given instead, all the stage's ties are used.
@@ -174,7 +174,7 @@ class Executor:
         transport: Transport,
         *,
         position: int,
-        shape: PipelineSpec,
+        spec: PipelineSpec,
         hooks: Hooks,
         reducer: Reducer | None = None,
         tie: Tie | None = None,
@@ -187,18 +187,18 @@ class Executor:
         run_ahead: RunAheadLimit | None = None,
     ) -> None:
         self.stage, self.transport, self.hooks = stage, transport, hooks
-        self.position, self.workers = position, shape.workers
+        self.position, self.workers = position, spec.workers
         self.reducer = reducer or NoReducer()
         self.mixer = mixer or NoMixer()
         self.tie = tie
-        self._links = shape.links
-        self._tied_names = _names_by_link(ties if tie is None else stage.ties or (tie,), shape)
+        self._links = spec.links
+        self._tied_names = _names_by_link(ties if tie is None else stage.ties or (tie,), spec)
         self._guard = guard or nullcontext()
         self._look_ahead = look_ahead
-        self._ordered = shape.ordered
-        self._buffers = make_buffers(position, shape)
-        self.flight_recorder = FlightRecorder(position, shape)
-        self.lagged_norm = LaggedNorm(stage, transport, position=position, workers=shape.workers)
+        self._ordered = spec.ordered
+        self._buffers = make_buffers(position, spec)
+        self.flight_recorder = FlightRecorder(position, spec)
+        self.lagged_norm = LaggedNorm(stage, transport, position=position, workers=spec.workers)
         self._apply_update = True
         self._empty: set[tuple[int, int | None]] = set()  # (micro-batch, stage), from its forward to its backward
         self._clock = clock
@@ -229,7 +229,7 @@ class Executor:
             Op.KEEP_WEIGHTS: lambda action: self.stage.keep_weights(),
             Op.DROP_WEIGHTS: lambda action: self.stage.drop_weights(),
             Op.UPDATE: self._update,
-            Op.PACE: lambda action: self.mixer.pace(action.microbatch),
+            Op.PACE: lambda action: self.mixer.wait_for_staleness(action.microbatch),
             Op.JOIN: lambda action: self.mixer.request(self._learning_rate(action.microbatch)),
             Op.WAIT: lambda action: self.mixer.wait(),
             Op.MIX: lambda action: self.mixer.mix(),

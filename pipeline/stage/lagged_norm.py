@@ -6,7 +6,7 @@ With q(w, n) the squared norm of worker w's unscaled gradient in update n:
     overflow     worker w skips update n if q(w, n) is not finite; the others keep using its last finite q
     loss scale   that of update n follows from which q(v, m) were finite for m <= n - S, so all workers agree on it
 
-The lag is fixed by the program (`schedules/asynchronous.py`), not by when messages arrive, so runs repeat. At a drain
+The lag is fixed by the program (`schedules/passes.py`), not by when messages arrive, so runs repeat. At a drain
 all outstanding norms are received. Before the first ones arrive, the other workers count as 0.
 """
 

@@ -81,7 +81,7 @@ def estimate_memory(
     costs: Sequence[BlockCost],
     counts: Sequence[int],
     schedule: Schedule,
-    shape: PipelineSpec,
+    spec: PipelineSpec,
     worker: int,
     *,
     moments: int = 1,
@@ -100,13 +100,13 @@ def estimate_memory(
         input_bytes: the size of one micro-batch at the first stage.
         recompute: forwards are recomputed, and store only their inputs.
     """
-    held = _held(costs, counts, shape, worker, input_bytes)
+    held = _held(costs, counts, spec, worker, input_bytes)
     names = {block.name for stage in held.values() for block in stage.blocks}
     weights = sum(stage.weights for stage in held.values())
     weights -= sum(each.nbytes for each in tied if each.borrower in names)  # tied parameters count at their owner
     borrowed = {each.name: each for each in tied if each.borrower in names and each.owner not in names}.values()
-    feed = range(2 * shape.microbatches * shape.accumulate * shape.stages)  # long enough to reach the steady state
-    steady = replace(shape, batches_per_epoch=None, first=0)
+    feed = range(2 * spec.microbatches * spec.accumulate * spec.stages)  # long enough to reach the steady state
+    steady = replace(spec, batches_per_epoch=None, first=0)
     versions = peak_versions(updates_of(schedule, steady, worker, feed))
     recomputed = recomputed_stages(schedule, steady, worker) if recompute else set()
     training = (
@@ -115,17 +115,17 @@ def estimate_memory(
     )
     gradients, activations, exchanged = max((*training, (0, 0, weights * footprint.stop)), key=sum)
     # One copy is being received. Without flushes, sent copies also wait for a peer that is some updates away.
-    links = bytes_by_link(tied, [cost.name for cost in costs], counts, workers=shape.workers)
+    links = bytes_by_link(tied, [cost.name for cost in costs], counts, workers=spec.workers)
     lent = sum(versions * nbytes for (owner, _), nbytes in links.items() if owner == worker)
     lent += sum((1 + (not schedule.flushes)) * nbytes for (_, to), nbytes in links.items() if to == worker)
-    ahead = _received_ahead(held, links, schedule, steady, worker, feed) if shape.ordered else 0
+    ahead = _received_ahead(held, links, schedule, steady, worker, feed) if spec.ordered else 0
     return WorkerMemory(
         weights=weights + sum(each.nbytes for each in borrowed),
         versions=(versions - 1) * weights,
         optimiser=moments * weights,
         gradients=gradients,
         activations=activations,
-        communication=_messages(held, shape) + lent + ahead + round(exchanged),
+        communication=_messages(held, spec) + lent + ahead + round(exchanged),
     )
 
 
@@ -144,26 +144,26 @@ def bytes_by_link(
 
 
 def _held(
-    costs: Sequence[BlockCost], counts: Sequence[int], shape: PipelineSpec, worker: int, input_bytes: int
+    costs: Sequence[BlockCost], counts: Sequence[int], spec: PipelineSpec, worker: int, input_bytes: int
 ) -> dict[int, _HeldStage]:
     """Return a worker's stages, by number."""
     found = {}
-    for stage in shape.stages_of(worker).values():
+    for stage in spec.stages_of(worker).values():
         start = sum(counts[:stage])
         blocks = costs[start : start + counts[stage]]
         entering = costs[start - 1].output_bytes if start else input_bytes
-        leaving = blocks[-1].output_bytes if stage < shape.stages - 1 else 0
+        leaving = blocks[-1].output_bytes if stage < spec.stages - 1 else 0
         found[stage] = _HeldStage(blocks, entering, leaving)
     return found
 
 
 def _candidate_peaks(
-    held: dict[int, _HeldStage], schedule: Schedule, shape: PipelineSpec, worker: int, feed: range, recomputed: set[int]
+    held: dict[int, _HeldStage], schedule: Schedule, spec: PipelineSpec, worker: int, feed: range, recomputed: set[int]
 ) -> Iterator[tuple[Op, int, int]]:
     """Yield (operation, gradient bytes, activation bytes) at every point of the program that may be the peak."""
     in_flight, postponed, with_gradients = Counter[int](), Counter[int](), set[int]()
     waiting = {stage: each.entering if stage in recomputed else each.kept for stage, each in held.items()}
-    for action in updates_of(schedule, shape, worker, feed):
+    for action in updates_of(schedule, spec, worker, feed):
         stage, traits = action.stage_on(worker), action.op.traits
         if traits.makes_input_gradients or traits.ends_graph:
             (in_flight if traits.makes_input_gradients else postponed)[stage] -= 1
@@ -190,24 +190,24 @@ def _received_ahead(
     held: dict[int, _HeldStage],
     links: Mapping[TieLink, int],
     schedule: Schedule,
-    shape: PipelineSpec,
+    spec: PipelineSpec,
     worker: int,
     feed: range,
 ) -> int:
     """Return the bytes of the buffers that NCCL receives fill ahead of use, beyond the first of each channel."""
     sizes: dict[Partner | None, int] = {}
-    for name, stage in shape.stages_of(worker).items():
-        sizes[shape.partner(Action(Op.RECV_ACTIVATION, 0, name), worker)] = held[stage].entering
-        sizes[shape.partner(Action(Op.RECV_GRADIENT, 0, name), worker)] = held[stage].leaving
+    for name, stage in spec.stages_of(worker).items():
+        sizes[spec.partner(Action(Op.RECV_ACTIVATION, 0, name), worker)] = held[stage].entering
+        sizes[spec.partner(Action(Op.RECV_GRADIENT, 0, name), worker)] = held[stage].leaving
     sizes |= {Partner(borrower, "T"): nbytes for (owner, borrower), nbytes in links.items() if owner == worker}
     sizes |= {Partner(owner, "W"): nbytes for (owner, borrower), nbytes in links.items() if borrower == worker}
-    buffers = receive_buffers(schedule, shape, worker, feed)
+    buffers = receive_buffers(schedule, spec, worker, feed)
     return sum((count - 1) * sizes.get(partner, 0) for partner, count in buffers.items())
 
 
-def _messages(held: dict[int, _HeldStage], shape: PipelineSpec) -> int:
+def _messages(held: dict[int, _HeldStage], spec: PipelineSpec) -> int:
     """Return the bytes of one message at each stage boundary that leads to another worker."""
-    if shape.workers == 1:
+    if spec.workers == 1:
         return 0
     before = sum(each.entering for stage, each in held.items() if stage > 0)
     return before + sum(each.leaving for each in held.values())

@@ -430,7 +430,7 @@ class Stage:
         leaves, gradients = weights.newest.leaves, tuple(weights.gradients)
         for group in self.optimizer.param_groups:
             group["lr"] = learning_rate
-        if weights.coming is None:
+        if weights.pending is None:
             self._step(leaves, gradients, range(len(leaves)))
         else:  # the gradients are still arriving from servers: the next forward steps each block as it reaches it
             weights.change(partial(self._step, leaves, gradients))

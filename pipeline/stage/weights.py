@@ -22,7 +22,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
-from threading import Lock
+from threading import Lock, RLock
+from time import perf_counter
 from types import MappingProxyType
 
 import torch
@@ -31,9 +32,48 @@ from torch.utils.hooks import RemovableHandle
 
 from pipeline.errors import UserError
 from pipeline.models.tensor_access import views_of_others
-from pipeline.stage.deferred_update import DeferredUpdate, ForParameters
+
+ForParameters = Callable[[Collection[int]], object]  # acts on the parameters with these slot numbers
+
 
 ParameterRef = tuple[nn.Module, str]  # (module, attribute name) of a parameter
+
+
+# An update of the weights that is applied parameter by parameter, while its inputs are still arriving.
+#
+# U5    F6: | block 0 ─── | block 1 ─── | block 2 ───        each block waits only for its own parameters;
+#           ^ update 0, 1 ^ 2, 3        ^ 4, 5               reading all weights waits for the rest
+
+
+class DeferredUpdate:
+    """A pending update of `count` parameters; safe for the compute thread and for threads that copy the weights.
+
+    Args:
+        ready: blocks until the inputs for these parameters have arrived.
+        change: updates these parameters.
+    """
+
+    def __init__(self, count: int, ready: ForParameters, change: ForParameters) -> None:
+        self._pending = set(range(count))
+        self._ready, self._change = ready, change
+        self._lock = RLock()
+
+    @property
+    def is_over(self) -> bool:
+        return not self._pending
+
+    def reach(self, slots: Collection[int]) -> float:
+        """Apply the update to these parameters if it is still pending, and return the seconds spent waiting."""
+        started = perf_counter()
+        with self._lock:
+            due = sorted(self._pending.intersection(slots))
+            if due:
+                self._ready(due)
+            waited_s = perf_counter() - started
+            if due:
+                self._change(due)
+                self._pending.difference_update(due)
+        return waited_s
 
 
 @dataclass(frozen=True)
@@ -122,7 +162,7 @@ class Weights:
         self._deferred: DeferredUpdate | None = None
         self._free: list[Version] = []
         self.versions = 1
-        self.coming: Callable[[int], object] | None = None
+        self.pending: Callable[[int], object] | None = None
         self.gradients: list[Tensor | None] = [None] * len(self.slots)
         self._empty = True  # whether all gradients are None
         self._hooks: list[tuple[nn.Parameter, RemovableHandle]] = []
@@ -177,14 +217,14 @@ class Weights:
 
     def change(self, change: ForParameters) -> None:
         """Apply `change` to all slots of the newest version: now, or on demand if its inputs are still arriving."""
-        if self.coming is None:
+        if self.pending is None:
             change(range(len(self.slots)))
         else:
             self._deferred = DeferredUpdate(len(self.slots), self._take_coming(), change)
 
     def _take_coming(self) -> ForParameters:
         """Consume `coming`, and return a function that waits for the data of the given slots."""
-        coming, self.coming = self.coming or (lambda count: None), None
+        coming, self.pending = self.pending or (lambda count: None), None
         stops = [slot.offset + slot.size for slot in self.slots]
         return lambda slots: coming(max((stops[slot] for slot in slots), default=0))
 

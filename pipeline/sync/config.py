@@ -11,6 +11,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from typing_extensions import override
+
 from pipeline.core.config.optimizer import OptimizerConfig
 from pipeline.core.options.flags import NAMES, flag, flags_of, option
 from pipeline.core.options.value_parsers import is_path, parse_parts, parse_staleness, parse_stepsize, parse_wave
@@ -83,6 +85,7 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
     )
     min_replicas: int = flag(1, "stop if fewer pipelines than this are alive", ge=1, requires_sync=ELASTIC)
 
+    @override
     def __post_init__(self) -> None:
         super().__post_init__()
         self._check_single_choice()
@@ -109,6 +112,10 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
         A plugin counts as elastic here; `pipeline.sync.registry.is_elastic` reads whether it opts out.
         """
         return is_plugin(self.synchroniser) or self.synchroniser in ELASTIC
+
+    def is_elastic_on(self, pipelines: int) -> bool:
+        """Return whether a job of that many pipelines has a coordinator: if it may lose one, or has servers."""
+        return self.elastic and (pipelines > 1 or self.synchroniser in SERVED)
 
     def ignored_options(self) -> dict[str, tuple[Any, str]]:
         """Return the options that have no effect but are accepted, because release caf1492 accepted them.
@@ -214,6 +221,7 @@ class AveragingConfig(ReplicaConfig):
         None, "learning rate of the outer optimiser (default: slowmo 1, diloco 0.7)", gt=0
     )
 
+    @override
     def __post_init__(self) -> None:
         super().__post_init__()
         for name in ("outer_momentum", "outer_learning_rate"):
@@ -227,6 +235,7 @@ class AveragingConfig(ReplicaConfig):
             )
         self._check_momentum_policy()
 
+    @override
     def ignored_options(self) -> dict[str, tuple[Any, str]]:
         sync, ignored = self.synchroniser, super().ignored_options()
         if self.local_steps == 4 and sync not in LOCAL and not is_plugin(sync):  # 4 was the default in caf1492
@@ -284,6 +293,7 @@ class GossipConfig(ReplicaConfig):
     )
     motef_lambda: float = flag(0.1, "weight of the newest gradient in MoTEF's momentum", gt=0, requires_sync=("motef",))
 
+    @override
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.topology is not None and not is_plugin(self.topology) and not is_path(self.topology):
@@ -336,6 +346,7 @@ class CompressionConfig(ReplicaConfig):
     )
     unmasked_momentum: bool = flag(False, "turn off dgc's momentum factor masking", requires_sync=("dgc",))
 
+    @override
     def __post_init__(self) -> None:
         super().__post_init__()
         self._check_compressor()
@@ -429,6 +440,7 @@ class ServerConfig(ReplicaConfig):
         requires_sync=SERVED,
     )
 
+    @override
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.synchroniser != "hetpipe":
@@ -454,6 +466,7 @@ class ServerConfig(ReplicaConfig):
 class SyncConfig(ServerConfig, CompressionConfig, GossipConfig, AveragingConfig):
     """All options that the built-in synchronisers read."""
 
+    @override
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.sync_momentum == "quasi-global":

@@ -12,6 +12,8 @@ from functools import wraps
 from inspect import getattr_static, isfunction, signature
 from typing import TYPE_CHECKING, Any
 
+from typing_extensions import override
+
 NEW_NAME: Mapping[str, str] = {
     "at_stops": "at_sync_point",
     "differs": "per_replica_keys",
@@ -40,6 +42,7 @@ class OldNames:
 
     _member_aliases: Mapping[str, Any]  # what `__init_subclass__` added to this very class
 
+    @override
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         aliases = {}

@@ -22,7 +22,7 @@ Given = Callable[[str], "str | bool | None"]  # settings field -> its value, if 
 
 @dataclass(frozen=True, kw_only=True)
 class SynchroniserEntry(RegistryEntry):
-    """What is known of a synchroniser without importing it; `home` names its factory function.
+    """What is known of a synchroniser without importing it; `entry_point` names its factory function.
 
     Attributes:
         elastic: a job survives the loss of a pipeline.
@@ -61,7 +61,7 @@ class SynchroniserEntry(RegistryEntry):
 
 
 CHOCO = SynchroniserEntry(
-    home="pipeline.sync.decentralized.choco:parallel_choco",
+    entry_point="pipeline.sync.decentralized.choco:parallel_choco",
     help="CHOCO-SGD (Koloskova et al., 2019): gossip on compressed differences between the weights and the "
     "neighbours' estimates of them, overlapped with the next forward and backward; `--compressor`, "
     "`--consensus-stepsize`",
@@ -73,7 +73,7 @@ CHOCO = SynchroniserEntry(
 )
 SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     ALLREDUCE: SynchroniserEntry(
-        home="pipeline.sync.factory:allreduce",
+        entry_point="pipeline.sync.factory:allreduce",
         help="synchronous data parallelism (Li et al., 2020), the default: all-reduce of gradients before every "
         "update, at the speed of the slowest replica",
         elastic=False,
@@ -81,7 +81,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(1, 1, 1),
     ),
     "preduce": SynchroniserEntry(
-        home="pipeline.sync.factory:partial_reduce",
+        entry_point="pipeline.sync.factory:partial_reduce",
         help="partial reduce (Miao et al., 2021; SDPipe, Miao et al., 2023): after every update, weights are averaged "
         "within a group of replicas that are ready. The groups connect all replicas within `--connect-within` "
         "rounds. `--overlap-sync` averages during the next step, so that no replica waits",
@@ -89,14 +89,14 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         varying=Footprint(0.8, 0.8, 0.8),  # buffers for pairs (whole vectors) and larger groups (chunks)
     ),
     "adpsgd": SynchroniserEntry(
-        home="pipeline.sync.factory:adpsgd",
+        entry_point="pipeline.sync.factory:adpsgd",
         help="AD-PSGD (Lian et al., 2018): random pairs average their weights asynchronously while gradients are "
         "computed; `--adpsgd-matching sync` uses one perfect matching per step, as SDPipe does",
         short=True,
         footprint=Footprint(5, 7, 8),
     ),
     "local_sgd": SynchroniserEntry(
-        home="pipeline.sync.factory:local_sgd",
+        entry_point="pipeline.sync.factory:local_sgd",
         help="local SGD (Stich, 2019; Lin et al., 2020): all replicas average their weights every `--local-steps` "
         "updates; `--initial-steps` (post-local SGD), `--host-steps` (hierarchical), `--outer slowmo` (Wang et "
         "al., 2020), `--outer diloco` (Douillard et al., 2023), `--sync-momentum`",
@@ -105,7 +105,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(3, 2, 4),
     ),
     "ef_sgd": SynchroniserEntry(
-        home="pipeline.sync.factory:ef_sgd",
+        entry_point="pipeline.sync.factory:ef_sgd",
         help="error-feedback SGD (Karimireddy et al., 2019): all-gather of gradients compressed by `--compressor`; "
         "the compression error is added to the next gradient. `ef_sign_sgd` is this with `--momentum-order "
         "before`, as in ChocoSGD",
@@ -115,7 +115,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(2.2, 4.3, 5.3),
     ),
     "ef21": SynchroniserEntry(
-        home="pipeline.sync.gradient.ef21:ef21",
+        entry_point="pipeline.sync.gradient.ef21:ef21",
         help="EF21 with momentum (Fatkhullin et al., 2023): all-gather of gradient differences compressed by "
         "`--compressor`; suits non-IID data",
         recommended_flags=("--momentum", "0"),
@@ -126,7 +126,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(5, 8, 9),
     ),
     "signum": SynchroniserEntry(
-        home="pipeline.sync.gradient.signum:signum",
+        entry_point="pipeline.sync.gradient.signum:signum",
         help="Signum with majority vote (Bernstein et al., 2019): each replica sends the sign of its momentum, one "
         "bit per weight, and every weight moves by `--learning-rate`, which must be small",
         recommended_flags=("--momentum", "0"),
@@ -136,7 +136,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(1.1, 3.2, 4.2),
     ),
     "sign_sgd": SynchroniserEntry(
-        home="pipeline.sync.gradient.signum:sign_sgd",
+        entry_point="pipeline.sync.gradient.signum:sign_sgd",
         help="signSGD (Bernstein et al., 2018) as in ChocoSGD: like `signum`, but with the mean of the signs instead "
         "of their majority",
         recommended_flags=("--momentum", "0"),
@@ -146,7 +146,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(1.1, 3.2, 4.2),
     ),
     "powersgd": SynchroniserEntry(
-        home="pipeline.sync.gradient.powersgd:powersgd",
+        entry_point="pipeline.sync.gradient.powersgd:powersgd",
         help="PowerSGD (Vogels et al., 2019): all-reduce of low-rank factors of the gradients, with error feedback; "
         "`--compressor low-rank:4`",
         mixes=False,
@@ -154,7 +154,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(1, 5.2, 6.2),
     ),
     "dgc": SynchroniserEntry(
-        home="pipeline.sync.gradient.dgc:dgc",
+        entry_point="pipeline.sync.gradient.dgc:dgc",
         help="Deep Gradient Compression (Lin et al., 2018): all-gather of the largest entries of the locally "
         "accumulated momentum, as in `--compressor top-k:0.001`. Needs `--optimizer sgd`; `--compress-warmup`, "
         "`--clip-local-norm`, `--unmasked-momentum`",
@@ -165,7 +165,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(3.1, 9.4, 10.4),
     ),
     "hetpipe": SynchroniserEntry(
-        home="pipeline.sync.factory:hetpipe",
+        entry_point="pipeline.sync.factory:hetpipe",
         help="HetPipe (Park et al., 2020), also `--pipeline hetpipe`: pipelines push the sum of a `--wave` of updates "
         "to parameter servers, and run at most `--staleness` waves ahead of the slowest",
         mixes=False,
@@ -174,7 +174,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(2.2, 4.2, 5.2),
     ),
     "dist_sync": SynchroniserEntry(
-        home="pipeline.sync.factory:dist_sync",
+        entry_point="pipeline.sync.factory:dist_sync",
         help="synchronous parameter server (Li et al., 2014), also `--kvstore dist_sync`: servers average the "
         "gradients of all live replicas before every update",
         mixes=False,
@@ -182,7 +182,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(2.2, 3, 4.9),
     ),
     "dist_async": SynchroniserEntry(
-        home="pipeline.sync.factory:dist_async",
+        entry_point="pipeline.sync.factory:dist_async",
         help="asynchronous parameter server (Dean et al., 2012), also `--kvstore dist_async`: servers apply each "
         "gradient on arrival, and no replica waits for another; `--async-rule` compensates for staleness",
         momentum=0.0,
@@ -191,7 +191,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(6.2, 7.2, 11.1),
     ),
     "d_psgd": SynchroniserEntry(
-        home="pipeline.sync.decentralized.d_psgd:d_psgd",
+        entry_point="pipeline.sync.decentralized.d_psgd:d_psgd",
         help="D-PSGD (Lian et al., 2017): after every update, each replica takes a weighted average with its "
         "neighbours in the `--topology`; on the complete graph this is an all-reduce",
         gossips=True,
@@ -200,7 +200,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         whole_mean=True,
     ),
     "sgp": SynchroniserEntry(
-        home="pipeline.sync.decentralized.sgp:sgp",
+        entry_point="pipeline.sync.decentralized.sgp:sgp",
         help="stochastic gradient push (Assran et al., 2019): push-sum gossip, which also preserves the mean on a "
         "directed, unbalanced `--topology`; the paper uses `one-peer-exponential`",
         gossips=True,
@@ -208,7 +208,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(3, 3, 5.8),
     ),
     "osgp": SynchroniserEntry(
-        home="pipeline.sync.decentralized.sgp:osgp",
+        entry_point="pipeline.sync.decentralized.sgp:osgp",
         help="overlap SGP (Assran et al., 2019): `sgp`, overlapped with the next `--overlap-steps` updates",
         gossips=True,
         footprint=Footprint(4, 4, 5.8),
@@ -216,7 +216,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
     "parallel_choco": CHOCO,
     "parallel_choco_v": CHOCO,
     "dcd_psgd": SynchroniserEntry(
-        home="pipeline.sync.decentralized.dcd_psgd:dcd_psgd",
+        entry_point="pipeline.sync.decentralized.dcd_psgd:dcd_psgd",
         help="DCD-PSGD (Tang et al., 2018): gossip on weight differences compressed by `--compressor`; unlike "
         "CHOCO-SGD, it diverges under aggressive compression",
         gossips=True,
@@ -226,7 +226,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(5.2, 8.3, 9.3),
     ),
     "ecd_psgd": SynchroniserEntry(
-        home="pipeline.sync.decentralized.ecd_psgd:ecd_psgd",
+        entry_point="pipeline.sync.decentralized.ecd_psgd:ecd_psgd",
         help="ECD-PSGD (Tang et al., 2018): gossip on compressed extrapolations of the weights; the default "
         "`--compressor` is `bf16`, and coarser ones diverge",
         gossips=True,
@@ -237,7 +237,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         neighbour=Footprint(1.5, 1.5, 1.5),
     ),
     "deep_squeeze": SynchroniserEntry(
-        home="pipeline.sync.decentralized.deep_squeeze:deep_squeeze",
+        entry_point="pipeline.sync.decentralized.deep_squeeze:deep_squeeze",
         help="DeepSqueeze (Tang et al., 2019): gossip on weights compressed by `--compressor`, with error feedback; "
         "it keeps no neighbour estimates, but needs a small consensus step size",
         gossips=True,
@@ -247,13 +247,13 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(3.2, 6.2, 7.2),
     ),
     "d2": SynchroniserEntry(
-        home="pipeline.sync.decentralized.d2:d2",
+        entry_point="pipeline.sync.decentralized.d2:d2",
         help="D2 (Tang et al., 2018): D-PSGD with a correction that removes the bias caused by non-IID data",
         gossips=True,
         footprint=Footprint(4, 7, 8),
     ),
     "motef": SynchroniserEntry(
-        home="pipeline.sync.decentralized.motef:motef",
+        entry_point="pipeline.sync.decentralized.motef:motef",
         help="MoTEF (Islamov et al., 2025): compressed gossip with momentum tracking and error feedback, for non-IID "
         "data; `--compressor`, `--motef-lambda`",
         recommended_flags=("--momentum", "0"),
@@ -265,7 +265,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         neighbour=Footprint(2, 2, 2),
     ),
     "beer": SynchroniserEntry(
-        home="pipeline.sync.decentralized.motef:beer",
+        entry_point="pipeline.sync.decentralized.motef:beer",
         help="BEER (Zhao et al., 2022): compressed gossip with gradient tracking; `motef` with lambda 1",
         recommended_flags=("--momentum", "0"),
         momentum=0.0,
@@ -276,7 +276,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         neighbour=Footprint(2, 2, 2),
     ),
     "relaysum": SynchroniserEntry(
-        home="pipeline.sync.decentralized.relaysum:relaysum",
+        entry_point="pipeline.sync.decentralized.relaysum:relaysum",
         help="RelaySGD (Vogels et al., 2021): sums of weights are relayed along a tree, so that all replicas have "
         "equal weight, for non-IID data; `--topology chain`, `star` or `binary-trees`",
         recommended_flags=("--topology", DEFAULT_TREE),
@@ -285,7 +285,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         neighbour=Footprint(2, 3, 3),
     ),
     "local_sign_sgd": SynchroniserEntry(
-        home="pipeline.sync.model_averaging.local_sign_sgd:local_sign_sgd",
+        entry_point="pipeline.sync.model_averaging.local_sign_sgd:local_sign_sgd",
         help="local SGD with sign compression (Lin et al., 2020): every `--local-steps` updates, replicas exchange "
         "the scaled sign of their weight change",
         local=True,
@@ -293,7 +293,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         footprint=Footprint(2.2, 4.2, 5.9),
     ),
     "local_ef_sign_sgd": SynchroniserEntry(
-        home="pipeline.sync.model_averaging.local_sign_sgd:local_ef_sign_sgd",
+        entry_point="pipeline.sync.model_averaging.local_sign_sgd:local_ef_sign_sgd",
         help="`local_sign_sgd` with error feedback (Lin et al., 2020)",
         local=True,
         buckets=True,

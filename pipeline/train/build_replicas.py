@@ -74,8 +74,8 @@ def plan_segments(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[
         samples_read(plan.settings, task.train.size, pipelines=pipelines),
         pipelines=shards,
         pipeline=collectives.world.pipeline % shards,
-        least=plan.least,
-        begun=plan.position,
+        min_samples=plan.min_samples,
+        start_position=plan.position,
         order=task.order
         or partitioned_order(plan.settings, task.train, pipelines=pipelines, team=per_index if dispatched else 1),
     )
@@ -168,7 +168,7 @@ def _elastic(
             StageVector(stage).flat_weights,
             every=settings.consensus_every,
             stages=world.num_stages,
-            tell=on_distance,
+            report=on_distance,
         ),
         begin=lambda: begin_anew(
             sync, vector.flat_weights().clone(), vector.parts, elastic_group.comm_context.replica_context
@@ -287,7 +287,7 @@ def _make_mixer(
         how = "parameter servers" if sync.uses_servers else "a background thread"
         collectives.report_tcp_fallback(f"{plan.settings.synchroniser}, as it is set, mixes through {how}")
     longest_s, receives = BACKGROUND_TIMEOUTS * collectives.world.timeout_s, _updates_incrementally(stage, sync)
-    pushes = pushes_early(sync, norm=plan.shape.norm)
+    pushes = pushes_early(sync, norm=plan.spec.norm)
     waits = sync.timing == "blocking" and not receives and not pushes
     background = InlineRunner() if waits else ThreadRunner("mixing in the background", longest_s=longest_s)
     make: Callable[..., Mixer] = ReceivingMixer if receives else Mixer

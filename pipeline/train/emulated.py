@@ -69,7 +69,7 @@ def make_emulated(settings: Settings, *, stages: int, pipelines: int, clock: Dea
         criterion=EmulatedCriterion(),
         train=NumberedSamples(inputs=RowSamples(rows), targets=RowSamples(rows[:, 0]), size=size),
         val=None,
-        pace=EmulatedTiming(seconds, clock or SleepClock()),
+        emulated_timing=EmulatedTiming(seconds, clock or SleepClock()),
     )
 
 

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from pipeline.checkpointing.googlenet_pooling import with_trained_pooling
 from pipeline.cluster.world import World
-from pipeline.core.log import get_logger, logging_rank, set_log_level
+from pipeline.core.log import get_logger
 from pipeline.errors import UserError
-from pipeline.models.shared import with_all_ties
 from pipeline.replicas.collectives import StaticCollectives
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
-from pipeline.train.checkpointing.googlenet_pooling import with_trained_pooling
-from pipeline.train.checkpointing.manager import broadcast_resume_state
+from pipeline.train.checkpoint_manager import broadcast_resume_state
 from pipeline.train.data_check import check_same_data
-from pipeline.train.device_setup import set_up_device
 from pipeline.train.output_paths import check_outputs_writable, rank_outputs
 from pipeline.train.partitioning import resolve_partition
 from pipeline.train.plan import Task, plan_run, with_launch_order
@@ -38,18 +36,11 @@ def evaluate(settings: Settings, task: Task, world: World, *, hooks: RunHooks = 
     if task.val is None:
         raise UserError("evaluation needs validation samples: give a data set that has a validation split")
     settings = replace(settings, resume=settings.resume_directory, checkpoint=None)  # nothing is written there
-    task = replace(task, model=with_all_ties(task.model))
-    set_log_level(settings.log_level)
-    set_up_device(settings, world)
-    with logging_rank(world.rank):
-        _evaluate(settings, task, world, hooks)
-
-
-def _evaluate(settings: Settings, task: Task, world: World, hooks: RunHooks) -> None:
     collectives = StaticCollectives(world)
     counts = resolve_partition(settings, task, collectives, profile=ProfileCache(settings, task, world.device))
     resume = broadcast_resume_state(settings, collectives, samples=None)
-    settings, task = with_trained_pooling(settings, task, resume)
+    settings, model = with_trained_pooling(settings, task.model, resume)
+    task = replace(task, model=model)
     plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, resume=resume)
     collectives.connect()
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
@@ -59,8 +50,10 @@ def _evaluate(settings: Settings, task: Task, world: World, hooks: RunHooks) -> 
     check_outputs_writable([output for output in outputs if output.name == "export"], rank=world.rank, host=world.host)
     hooks.before_build(collectives)
     world.barrier("preparing the model")
-    shape = plan.shape
-    transport = choose_transport(settings.backend, world, edges(plan.schedule, shape), laps=shape.stages_per_worker)
+    spec = plan.spec
+    transport = choose_transport(
+        settings.backend, world, edges(plan.schedule, spec), stages_per_worker=spec.stages_per_worker
+    )
     trainer = Trainer(plan, task, collectives, transport)
     trainer.checkpoints.load()
     hooks.after_load(trainer)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, cast
 
 from pipeline.core.config.base import Config
 from pipeline.core.log import STDOUT, get_logger
-from pipeline.models.criterion import BertPretraining, Classification, Criterion
+from pipeline.models.criterion import BertPretraining, Classification, Criterion, LogFormat
 from pipeline.settings import Settings, option
 from pipeline.train.plan import Task
 
@@ -28,19 +29,21 @@ def drop_ignored_options(settings: Settings) -> Settings:
 
 
 def with_log_lines(task: Task, settings: Config) -> Task:
-    """Give a criterion that has no `wording` the log lines and metrics of the built-in criterion of its script."""
-    if hasattr(task.criterion, "wording"):
+    """Give a criterion its `log_format`: from `wording`, the old name, else with the metrics of its script's own."""
+    criterion = task.criterion
+    current, old = getattr(criterion, "log_format", None), getattr(criterion, "wording", None)
+    if current is not None and old in (None, current):
         return task
     built_in: Criterion = BertPretraining() if settings.task == "bert" else Classification()
-    return replace(task, criterion=cast(Criterion, _LoggedAs(task.criterion, built_in)))
+    log_format, means = (built_in.log_format, built_in.means) if old is None else (old, criterion.means)
+    return replace(task, criterion=cast(Criterion, _LoggedAs(criterion, log_format, means)))
 
 
 class _LoggedAs:
-    """Computes the loss as `criterion` does, and logs its sums as `built_in` does."""
+    """Computes the loss as `criterion` does, and logs the `means` of its sums in `log_format`."""
 
-    def __init__(self, criterion: Criterion, built_in: Criterion) -> None:
-        self._criterion = criterion
-        self.wording, self.means = built_in.wording, built_in.means
+    def __init__(self, criterion: Criterion, log_format: LogFormat, means: Callable[..., dict[str, float]]) -> None:
+        self._criterion, self.log_format, self.means = criterion, log_format, means
 
     def __call__(self, *arguments: Any) -> Any:
         return self._criterion(*arguments)

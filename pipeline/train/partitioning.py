@@ -7,6 +7,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from pipeline.checkpointing.resume import checkpoint_partition
+from pipeline.checkpointing.store import check_empty
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, muted
 from pipeline.core.startup import startup_phase
@@ -18,8 +20,6 @@ from pipeline.models.profiler import conditions_of, tied_size
 from pipeline.models.replay.cut import CutModel
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
-from pipeline.train.checkpointing.resume import checkpoint_partition
-from pipeline.train.checkpointing.store import check_empty
 from pipeline.train.layout_costs import layout_costs
 from pipeline.train.output_paths import Output, check_outputs_writable, rank_outputs
 from pipeline.train.plan import AMP, Task, microbatch_size, plan_run

@@ -13,9 +13,11 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from pipeline.checkpointing.resume import ResumeState
 from pipeline.core.actions import Op
 from pipeline.core.config.base import FIT
 from pipeline.core.log import STDOUT, get_logger
+from pipeline.core.renamed import renamed_fields
 from pipeline.data.epochs import START_OF_DATA, DataPosition, StepSchedule
 from pipeline.data.loader import Samples
 from pipeline.data.non_iid import InterleavedOrder, shares, whole_batches
@@ -39,7 +41,6 @@ from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.tied_weights import Tie, links_of
 from pipeline.sync import make_synchroniser
 from pipeline.sync.config import ReplicaConfig
-from pipeline.train.checkpointing.resume import ResumeState
 from pipeline.train.sgd_defaults import with_sgd_defaults
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -72,18 +73,19 @@ class EmulatedTiming:
     clock: DeadlineClock
 
 
+@renamed_fields(photos="imagenet_style", pace="emulated_timing", listen="make_writer", keep="on_epoch_end")
 @dataclass(frozen=True, kw_only=True)
 class Task:
     """What to train: a model as blocks, its criterion and its data.
 
     Attributes:
-        photos: whether the data are ImageNet-style images that must be decoded. Selects the default number of loader
-            workers and the decay of `--lr-schedule reference`.
+        imagenet_style: whether the data are ImageNet-style images that must be decoded. Selects the default number of
+            loader workers and the decay of `--lr-schedule reference`.
         order: the order of the samples in each epoch, if it is not random.
-        pace: the duration of the computation, if it is emulated.
-        listen: pipeline number -> an additional writer for the events of that pipeline's last stage.
-        keep: called after every epoch, on the stages of the writer pipeline, with the number of epochs done and the
-            stage's weights, named as in `Stage.model_state`.
+        emulated_timing: the duration of the computation, if it is emulated.
+        make_writer: pipeline number -> an additional writer for the events of that pipeline's last stage.
+        on_epoch_end: called after every epoch, on the stages of the writer pipeline, with the number of epochs done and
+            the stage's weights, named as in `Stage.model_state`.
         optimizer: the user's optimiser and scheduler, in place of those that the settings describe.
     """
 
@@ -91,11 +93,11 @@ class Task:
     criterion: Criterion
     train: Split
     val: Split | None
-    photos: bool = False
+    imagenet_style: bool = False
     order: EpochOrder | None = None
-    pace: EmulatedTiming | None = None
-    listen: Callable[[int], ScalarWriter] | None = None
-    keep: Callable[[int, Mapping[str, Tensor]], None] | None = None
+    emulated_timing: EmulatedTiming | None = None
+    make_writer: Callable[[int], ScalarWriter] | None = None
+    on_epoch_end: Callable[[int, Mapping[str, Tensor]], None] | None = None
     optimizer: UserOptimizer | None = None
 
     @cached_property
@@ -111,6 +113,7 @@ class Task:
         return lambda outputs: self.criterion(outputs, targets, count)[0]
 
 
+@renamed_fields(shape="spec", least="min_samples")
 @dataclass(frozen=True, kw_only=True)
 class RunPlan:
     """The plan of a run, the same on every rank."""
@@ -118,11 +121,11 @@ class RunPlan:
     settings: Settings
     counts: tuple[int, ...]  # blocks per stage of the model
     schedule: Schedule
-    shape: PipelineSpec
+    spec: PipelineSpec
     step_schedule: StepSchedule
     ties: tuple[Tie, ...]
     pipelines: int
-    least: int = 1  # the fewest samples in a micro-batch
+    min_samples: int = 1  # the fewest samples in a micro-batch
     resume: ResumeState | None = None
     fingerprint: list[Any] | None = None  # of the training data, for checkpoints; only first stages have it
 
@@ -133,12 +136,12 @@ class RunPlan:
 
     @property
     def microbatches(self) -> int:
-        return self.shape.microbatches
+        return self.spec.microbatches
 
     @property
     def clips_with_lag(self) -> bool:
         """Whether clipping depends on the gradient norms of earlier updates, which are then part of the state."""
-        return self.shape.lagged_norm and self.settings.clip_grad_norm is not None
+        return self.spec.lagged_norm and self.settings.clip_grad_norm is not None
 
 
 def plan_run(
@@ -172,10 +175,12 @@ def plan_run(
             logger.warning(warning, extra=STDOUT)
     with GENERATOR_LOCK:  # building blocks to inspect them draws random numbers
         ties = ties_of(task.model, counts, stages_per_worker=settings.num_stages_per_worker)
-        least = min_microbatch_size(settings, task, position, pipelines=pipelines)
+        min_samples = min_microbatch_size(settings, task, position, pipelines=pipelines)
     size = samples_read(settings, task.train.size, pipelines=pipelines)
     _warn_of_unread_samples(settings, size, task.train.size)
-    data = make_sampler(settings, size, pipelines=pipelines, pipeline=0, least=least, begun=position)
+    data = make_sampler(
+        settings, size, pipelines=pipelines, pipeline=0, min_samples=min_samples, start_position=position
+    )
     if data.left_out:
         logger.warning(data.left_out, extra=STDOUT)
     schedule = schedule_of(settings.pipeline)
@@ -185,18 +190,18 @@ def plan_run(
     if elastic and _runs_across_epochs(settings, step_schedule, stale=stale):
         step_schedule = replace(step_schedule, syncs_at_epoch_end=False)
     check_data_partition(settings, task, elastic=elastic)
-    shape = _pipeline_spec(settings, counts, data, step_schedule, ties=ties, pipelines=pipelines, elastic=elastic)
-    _check_deadlock_free(schedule, shape, step_schedule)
-    _warn_of_barrier(schedule, shape)
+    spec = _pipeline_spec(settings, counts, data, step_schedule, ties=ties, pipelines=pipelines, elastic=elastic)
+    _check_deadlock_free(schedule, spec, step_schedule)
+    _warn_of_barrier(schedule, spec)
     return RunPlan(
         settings=settings,
         counts=counts,
         schedule=schedule,
-        shape=shape,
+        spec=spec,
         step_schedule=step_schedule,
         ties=ties,
         pipelines=pipelines,
-        least=least,
+        min_samples=min_samples,
         resume=resume,
     )
 
@@ -228,8 +233,8 @@ def _with_length_in_steps(
     return replace(settings, epochs=epochs, steps_set_length=True), replace(schedule, epochs=epochs)
 
 
-def _warn_of_barrier(schedule: Schedule, shape: PipelineSpec) -> None:
-    if shape.norm and not shape.lagged_norm and not schedule.flushes and shape.workers > 1:
+def _warn_of_barrier(schedule: Schedule, spec: PipelineSpec) -> None:
+    if spec.norm and not spec.lagged_norm and not schedule.flushes and spec.workers > 1:
         logger.warning(
             f"--pipeline {schedule.name} all-reduces the gradient norm at every update: stages wait for each other; "
             "--norm-rule lagged avoids that",
@@ -267,16 +272,16 @@ def check_stream(settings: Settings, train: Split) -> None:
         )
 
 
-def _check_deadlock_free(schedule: Schedule, shape: PipelineSpec, step_schedule: StepSchedule) -> None:
-    validate(schedule, shape, (step_schedule.total_batches - step_schedule.start) * shape.microbatches)
+def _check_deadlock_free(schedule: Schedule, spec: PipelineSpec, step_schedule: StepSchedule) -> None:
+    validate(schedule, spec, (step_schedule.total_batches - step_schedule.start) * spec.microbatches)
 
 
 def with_launch_order(plan: RunPlan, ordered: bool) -> RunPlan:
     """Return the plan with or without NCCL's global order of transfers; a changed plan is checked again."""
-    if ordered == plan.shape.ordered:
+    if ordered == plan.spec.ordered:
         return plan
-    plan = replace(plan, shape=replace(plan.shape, ordered=ordered))
-    _check_deadlock_free(plan.schedule, plan.shape, plan.step_schedule)
+    plan = replace(plan, spec=replace(plan.spec, ordered=ordered))
+    _check_deadlock_free(plan.schedule, plan.spec, plan.step_schedule)
     return plan
 
 
@@ -314,7 +319,7 @@ def _step_schedule(
         accumulate=settings.accumulate,
         max_updates=settings.max_steps,
         validate_every=0 if task.val is None else settings.validate_every,
-        checkpoint_every=settings.checkpoint_steps if settings.checkpoint or task.keep else None,
+        checkpoint_every=settings.checkpoint_steps if settings.checkpoint or task.on_epoch_end else None,
         syncs_at_epoch_end=syncs_at_epoch_end,
         start=data.first_batch,
         made=0 if resume is None else resume.updates,
@@ -397,8 +402,8 @@ def make_sampler(
     *,
     pipelines: int,
     pipeline: int,
-    least: int = 1,
-    begun: DataPosition = START_OF_DATA,
+    min_samples: int = 1,
+    start_position: DataPosition = START_OF_DATA,
     order: EpochOrder | None = None,
 ) -> TrainSampler:
     """Return the training sampler of one pipeline, starting at a position in the data."""
@@ -408,9 +413,9 @@ def make_sampler(
         pipelines=pipelines,
         pipeline=pipeline,
         microbatches=settings.num_microbatches,
-        least=least,
+        min_samples=min_samples,
         seed=settings.seed,
-        begun=begun,
+        start_position=start_position,
         order=order,
         batch_sizes=settings.batch_sizes if settings.unequal_batches else None,
         every_sample=settings.every_sample,

@@ -22,7 +22,7 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
     model, settings = task.model, plan.settings
     if not isinstance(model, CutModel) or len(plan.counts) == 1:
         return
-    if plan.shape.stages_per_worker > 1 and model.recipe.plan.carried:
+    if plan.spec.stages_per_worker > 1 and model.recipe.plan.carried:
         raise UserError(
             f"the forward keeps {min(model.recipe.plan.carried)} for the next forward, which the stages of one worker "
             f"would share under --pipeline {settings.pipeline}; choose a schedule with one stage per worker"

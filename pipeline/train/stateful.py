@@ -25,6 +25,7 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.log import get_logger
 from pipeline.replicas.flat_params import StageVector
@@ -87,6 +88,7 @@ class LoadReport(NamedTuple):
     left_out: tuple[str, ...]
     reinitialised: tuple[str, ...]
 
+    @override
     def __str__(self) -> str:
         """
         >>> str(LoadReport(("weights",), ("loss scale",), ()))

@@ -1,4 +1,4 @@
-"""A `Trainer` whose loop is its caller's: `heturun.Pipeline` drives it one batch at a time.
+"""A `Worker` whose loop is its caller's: `heturun.Pipeline` drives it one batch at a time.
 
     Trainer.run      initial sync ── begin segment ── train_segment ──── final sync ── on_sync_point ── ...
     here             load ────────── begin_pass ───── step, step, ... ── end_pass ──── validate, save ── ...
@@ -15,7 +15,9 @@ from time import perf_counter
 from typing import Any
 
 import torch
+from typing_extensions import override
 
+from pipeline.checkpointing.resume import ResumeState
 from pipeline.core.host_data import is_host_data
 from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.data.epochs import START_OF_DATA, DataPosition, Segments, StepSchedule
@@ -33,10 +35,9 @@ from pipeline.schedules.pipeline_spec import worker_of
 from pipeline.schedules.validator import validate
 from pipeline.sync import make_synchroniser
 from pipeline.train.build_replicas import plan_segments
-from pipeline.train.checkpointing.resume import ResumeState
 from pipeline.train.plan import RunPlan, Split, Task, with_stored_batching
 from pipeline.train.stateful import StageReplicaState, States, ValuesOnly
-from pipeline.train.trainer import Trainer
+from pipeline.train.worker import Worker
 from pipeline.transport.protocol import Tensors, Transport
 
 HOST_CHANNEL = "N"  # carries a step's weights before its gradient norm, and its loss after it
@@ -55,10 +56,12 @@ class OpenSegments(Segments):
         """Add the segment of the global batches [first, stop), after which the job has made `steps` steps."""
         self.sync_points, self._newest = (*self.sync_points[:-1], steps, ENDLESS), (first, stop)
 
+    @override
     def batch_indices(self, segment: int) -> tuple[int, int]:
         """Return the range of the newest segment, the only one that replicas ask for."""
         return self._newest
 
+    @override
     def checkpoints(self, segment: int) -> bool:
         return False
 
@@ -117,6 +120,7 @@ class WholeBatches:
 class _CallersLog(NullTrainingLog):
     """The log of a loop that does its own logging; its checkpoints have empty curves."""
 
+    @override
     def gather_state(self) -> Any:
         return {"epoch_sums": {}, "curve": [], "validations": []}
 
@@ -136,7 +140,7 @@ class _LoopState(ValuesOnly):
         return None
 
 
-class SteppedTrainer(Trainer):
+class SteppedTrainer(Worker):
     """One rank of a loop that the caller runs. Unless noted, all ranks call each method; `load` comes first.
 
     Attributes:
@@ -151,7 +155,7 @@ class SteppedTrainer(Trainer):
         self, plan: RunPlan, task: Task, collectives: Collectives, transport: Transport, slowdowns: Slowdowns
     ) -> None:
         endless = StepSchedule(batches_per_epoch=ENDLESS, epochs=1, validate_every=0)
-        plan = replace(plan, step_schedule=endless, shape=replace(plan.shape, batches_per_epoch=None))
+        plan = replace(plan, step_schedule=endless, spec=replace(plan.spec, batches_per_epoch=None))
         self.least_samples = task.least_samples  # while the model is still whole
         super().__init__(plan, task, collectives, transport, slowdowns)
         self.steps, self.position = 0, START_OF_DATA
@@ -159,11 +163,6 @@ class SteppedTrainer(Trainer):
         self._next_microbatch = 0
         self._is_averaged = True  # whether static replicas have the same running statistics
         self._checked_lengths = {plan.microbatches}
-
-    def _build(self, slowdowns: Slowdowns) -> None:
-        super()._build(slowdowns)
-        self._slowdowns = slowdowns
-        self.hooks.rate_at = lambda microbatch: self.lr_scheduler(self.steps)
 
     def rebuild(self, make_task: Callable[[], Task]) -> None:
         """Build the stage of static replicas again, between two steps, for a model with other trained parameters."""
@@ -174,25 +173,32 @@ class SteppedTrainer(Trainer):
         self.replicas.close()
         self.progress.close()
         self.task = make_task()
-        self._build(self._slowdowns)
+        self.build()
         self.stage.updates, self.stage.skipped_updates = before.updates, before.skipped_updates
         self.stage.scaler.scale, self.stage.scaler.good_steps = before.scaler.scale, before.scaler.good_steps
 
-    def _plan_segments(self) -> tuple[Segments, TrainSampler]:
-        segments, sampler = super()._plan_segments()
+    @override
+    def plan_segments(self) -> tuple[Segments, TrainSampler]:
+        segments, sampler = super().plan_segments()
         return OpenSegments(segments.step_schedule), sampler
 
-    def _make_log(self) -> NullTrainingLog:
+    @override
+    def make_log(self) -> NullTrainingLog:
         return _CallersLog()
 
-    def _data_position(self, batches: int) -> DataPosition:
+    @override
+    def rate_at(self, microbatch: int) -> float:
+        return self.lr_scheduler(self.steps)
+
+    @override
+    def data_position(self, batches: int) -> DataPosition:
         return self.position
 
     # --- a pass
 
     def plan_pass(self, data: Split) -> PassPlan:
         """Return the next pass over `data`, which ends with the epoch or at --max-steps; needs no other rank."""
-        plan = replace(self.plan, least=self.least_samples, resume=ResumeState("", self.position, self.steps))
+        plan = replace(self.plan, min_samples=self.least_samples, resume=ResumeState("", self.position, self.steps))
         segments, sampler = plan_segments(plan, replace(self.task, train=data), self.collectives)
         first, end = sampler.first_batch, (self.position.epoch + 1) * sampler.batches_per_epoch
         if first >= end:  # a checkpoint from the middle of an epoch of more data
@@ -275,7 +281,7 @@ class SteppedTrainer(Trainer):
         parts = len(weights)
         first = -(-self._next_microbatch // parts) * parts
         numbers, self._next_microbatch = range(first, first + parts), first + parts
-        spec = self._spec = replace(self.plan.shape, microbatches=parts, mixed=self.replicas.mixer.step)
+        spec = self._spec = replace(self.plan.spec, microbatches=parts, mixed=self.replicas.mixer.step)
         if parts not in self._checked_lengths:
             validate(self.plan.schedule, spec, parts)
             self._checked_lengths.add(parts)
@@ -293,6 +299,7 @@ class SteppedTrainer(Trainer):
         )
         return numbers
 
+    @override
     def after_update(self, microbatch: int) -> None:
         self._end_step()
 
@@ -346,7 +353,7 @@ class SteppedTrainer(Trainer):
 
     def load(self, resume: ResumeState | None) -> None:
         """Load a checkpoint, or else the weights of --init if there are any, and synchronise the replicas."""
-        checkpoints = self._make_checkpoints(replace(self.plan, resume=resume), self.states)
+        checkpoints = self.make_checkpoints(replace(self.plan, resume=resume), self.states)
         checkpoints.load()
         self.collectives.barrier()
         self.replicas.initial_sync(
@@ -365,7 +372,7 @@ class SteppedTrainer(Trainer):
         """
         settings = replace(self.settings, checkpoint=str(directory), resume=str(directory))
         plan = replace(self.plan, settings=settings)
-        checkpoints = self._make_checkpoints(plan, States([*self.states.members, _LoopState(values)]))
+        checkpoints = self.make_checkpoints(plan, States([*self.states.members, _LoopState(values)]))
         with checkpoints.open():
             self.collectives.barrier()
             checkpoints.save(self.steps, stopping=True)  # not in the background: the script may end or load it next

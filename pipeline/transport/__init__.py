@@ -23,19 +23,19 @@ __all__ = ["Edge", "Transport", "WorkerId", "choose_transport", "device_waiter",
 Edge = tuple[int, int, str]  # source, destination, channel
 
 
-def choose_transport(backend: str, world: World, edges: Collection[Edge], *, laps: int = 1) -> Transport:
+def choose_transport(backend: str, world: World, edges: Collection[Edge], *, stages_per_worker: int = 1) -> Transport:
     """Create the transport between the workers of `world`'s pipeline. All ranks of the job must call it.
 
     Args:
         backend: auto, mpi, gloo or nccl.
         edges: (source, destination, channel) of all device messages of the programs that will run.
-        laps: stages per worker.
+        stages_per_worker: stages per worker.
 
     Raises:
         UserError: the backend cannot work with this layout or launcher.
     """
     name = resolve_backend(backend, world)
-    who = WorkerId(world.stage, world.pipeline, tuple(world.hosts_of_pipeline), laps)
+    who = WorkerId(world.stage, world.pipeline, tuple(world.hosts_of_pipeline), stages_per_worker)
     if world.num_stages == 1:
         from pipeline.transport.local import local_transports
 

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 import torch
+from typing_extensions import override
 
 from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 from pipeline.transport.protocol import (
@@ -113,6 +114,7 @@ class StagedTransport(BaseTransport):
         current.wait_stream(self._inbound)
         return tuple(received)
 
+    @override
     def unlimited(self) -> AbstractContextManager[object]:
         return self._inner.unlimited()
 

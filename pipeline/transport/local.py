@@ -60,23 +60,23 @@ def local_transports(
     *,
     pipeline: int = 0,
     hosts: tuple[str, ...] = (),
-    laps: int = 1,
+    stages_per_worker: int = 1,
     timeout_s: float = 300.0,
     devices: Sequence[torch.device] = (),
 ) -> list[LocalTransport]:
     """Create one connected transport per worker.
 
     Args:
-        laps: stages per worker.
+        stages_per_worker: stages per worker.
         devices: one per worker; without them, tensors stay on the sender's device.
     """
     ranks = range(workers)
     queues: Queues = {
-        (source, to, channel): Queue() for source in ranks for to in ranks for channel in channels_of(laps)
+        (source, to, channel): Queue() for source in ranks for to in ranks for channel in channels_of(stages_per_worker)
     }
     return [
         LocalTransport(
-            WorkerId(worker, pipeline, hosts, laps),
+            WorkerId(worker, pipeline, hosts, stages_per_worker),
             queues,
             timeout_s=timeout_s,
             device=devices[worker] if devices else None,

@@ -113,7 +113,7 @@ class MpiTransport(BaseTransport):
         self._mpi, self._who, self._timeout_s = MPI, who, timeout_s
         self._piece_bytes = piece_bytes
         self._memory = MPI.buffer.fromaddress
-        self._communicators = {channel: communicator.Dup() for channel in channels_of(who.laps)}
+        self._communicators = {channel: communicator.Dup() for channel in channels_of(who.stages_per_worker)}
         self._inboxes: dict[tuple[int, str], _MpiInbox] = {}
         self._outboxes: dict[tuple[int, str], _MpiOutbox] = {}
         self._pending: deque[tuple[Any, object]] = deque()

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.errors import PeerOverdue
 from pipeline.transport.protocol import (
@@ -86,7 +87,7 @@ class NcclTransport(BaseTransport):
     ) -> None:
         self._host, self._peers = host, peers
         self._who, self._device, self._timeout_s = who, device, timeout_s
-        self._channels = channels_of(who.laps)
+        self._channels = channels_of(who.stages_per_worker)
         self._streams: dict[int, Any] = {}
         if device.type == "cuda":
             self._streams = {peer: torch.cuda.Stream(device) for peer in peers}  # type: ignore[no-untyped-call]
@@ -117,6 +118,7 @@ class NcclTransport(BaseTransport):
             on_device = tuple(dense(tensor.detach().to(self._device)) for tensor in tensors)
             self._queued[to].append(_QueuedMessage(channel, microbatch, on_device, host))
 
+    @override
     def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
         sent = self._queued.pop(peer, []) if sends else []
         if sends:
@@ -204,6 +206,7 @@ class NcclTransport(BaseTransport):
         while self._launched and all(work.is_completed() for work in self._launched[0].works):
             self._launched.popleft()
 
+    @override
     def settle(self) -> None:
         deadline = time.monotonic() + self._timeout_s
         self._forget_finished()

@@ -9,6 +9,7 @@ from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.host_data import is_host_data
 from pipeline.errors import PeerLost, PeerOverdue
@@ -31,13 +32,16 @@ DTYPES: tuple[torch.dtype, ...] = (
 )  # fmt: skip
 
 
-def channels_of(laps: int) -> list[str]:
-    """Return the channels of a pipeline with `laps` stages per worker.
+def channels_of(stages_per_worker: int) -> list[str]:
+    """Return the channels of a pipeline with `stages_per_worker` stages per worker.
 
     >>> channels_of(2)
     ['A', 'G', 'T', 'W', 'N', 'C', 'A1', 'G1']
     """
-    return [*CHANNELS, *(f"{channel}{lap}" for lap in range(1, laps) for channel in NEIGHBOUR_CHANNELS)]
+    return [
+        *CHANNELS,
+        *(f"{channel}{chunk}" for chunk in range(1, stages_per_worker) for channel in NEIGHBOUR_CHANNELS),
+    ]
 
 
 class Transport(Protocol):
@@ -166,20 +170,21 @@ class WorkerId:
 
     Attributes:
         hosts: the host of each worker of the pipeline.
-        laps: stages per worker. With one stage each, messages call a worker "stage".
+        stages_per_worker: stages per worker. With one stage each, messages call a worker "stage".
     """
 
     stage: int = 0
     pipeline: int = 0
     hosts: tuple[str, ...] = field(default=())
-    laps: int = 1
+    stages_per_worker: int = 1
 
+    @override
     def __str__(self) -> str:
         return f"{self.name(self.stage)} of pipeline {self.pipeline}"
 
     def name(self, worker: int) -> str:
         """Return the name of a worker of this pipeline, such as "stage 2"."""
-        return f"{'stage' if self.laps == 1 else 'worker'} {worker}"
+        return f"{'stage' if self.stages_per_worker == 1 else 'worker'} {worker}"
 
     def lost(
         self, source: int, channel: str, microbatch: int, timeout_s: float, why: str = "", *, late: bool = True

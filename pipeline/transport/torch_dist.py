@@ -92,10 +92,10 @@ class _DistEnd:
 
     def __init__(self, peer: int, channel: str) -> None:
         self.peer, self.channel = peer, channel
-        self.kind, lap = channel[0], channel[1:]
-        self.lane: _Lane = peer, lap
-        self.acknowledged = [f"{kind}{lap}" for kind in CHANNELS]  # the channels that this one's headers acknowledge
-        self.tag = 3 * (1 + _NUMBER_OF[self.kind] + len(CHANNELS) * int(lap or 0))
+        self.kind, chunk = channel[0], channel[1:]
+        self.lane: _Lane = peer, chunk
+        self.acknowledged = [f"{kind}{chunk}" for kind in CHANNELS]  # the channels that this one's headers acknowledge
+        self.tag = 3 * (1 + _NUMBER_OF[self.kind] + len(CHANNELS) * int(chunk or 0))
         self.layouts: tuple[Layout, ...] | None = None
         self.small = self.brief = True
         self.heavy = False

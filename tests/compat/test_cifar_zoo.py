@@ -14,9 +14,8 @@ import pytest
 from pipeline.cluster.rank_info import RankInfo
 from pipeline.compat.cifar_zoo import log_format
 from pipeline.compat.cifar_zoo.checkpoint_dir import archive_previous_run
-from pipeline.compat.cifar_zoo.flags import FLAGS, parse
 from pipeline.compat.cifar_zoo.hosts import hosts_of
-from pipeline.compat.cifar_zoo.translate import ZooJob, fit_batch_size, translate
+from pipeline.compat.cifar_zoo.translate import FLAGS, ZooJob, fit_batch_size, parse, translate
 from pipeline.compat.dp_layout import replicas
 from pipeline.errors import UserError
 from pipeline.settings import Settings

@@ -10,6 +10,10 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch.nn import functional as F
 
+from pipeline.checkpointing.directory import VALUES_FILE, find_latest
+from pipeline.checkpointing.googlenet_pooling import with_trained_pooling
+from pipeline.checkpointing.manifest import from_text, to_text
+from pipeline.checkpointing.pretrained import check_initial_weights, open_source
 from pipeline.cluster.world import join_world
 from pipeline.compat.mxnet.flags import parse
 from pipeline.compat.mxnet.params_files import ParamsFiles, check_description
@@ -17,10 +21,6 @@ from pipeline.errors import UserError
 from pipeline.models import build_whole, full_state, make_model
 from pipeline.models.criterion import Classification
 from pipeline.models.mxnet.params import to_bytes, to_mxnet_names
-from pipeline.train.checkpointing.directory import VALUES_FILE, find_latest
-from pipeline.train.checkpointing.googlenet_pooling import with_trained_pooling
-from pipeline.train.checkpointing.manifest import from_text, to_text
-from pipeline.train.checkpointing.pretrained import check_initial_weights, open_source
 from pipeline.train.plan import Task
 from pipeline.train.run import train
 from tests.conftest import thorough

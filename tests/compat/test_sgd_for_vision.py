@@ -13,9 +13,8 @@ from torch import nn
 
 from pipeline.compat.cifar_zoo.translate import ZooJob
 from pipeline.compat.sgd_for_vision import log_format
-from pipeline.compat.sgd_for_vision.flags import CIFAR_FLAGS, FLAGS, parse
 from pipeline.compat.sgd_for_vision.launch import LaunchPlan, plan_launch
-from pipeline.compat.sgd_for_vision.translate import translate
+from pipeline.compat.sgd_for_vision.translate import CIFAR_FLAGS, FLAGS, parse, translate
 from pipeline.errors import UserError
 from pipeline.models import build_whole, make_model
 from tests.helpers.heturun_jobs import ROOT

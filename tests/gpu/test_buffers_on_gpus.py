@@ -4,9 +4,9 @@ import os
 
 import pytest
 
+from pipeline.checkpointing import dcp
 from pipeline.replicas import buffers
 from pipeline.stage.state_dict import unpacked
-from pipeline.train.checkpointing import dcp
 from tests import simulated_gpu
 from tests.conftest import thorough
 from tests.helpers.stateful_script import assert_same_state, build, own_loop, plain_training

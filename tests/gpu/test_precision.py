@@ -8,7 +8,7 @@ import torch
 
 from pipeline.cluster.world import join_world
 from pipeline.settings import default_settings
-from pipeline.train.device_setup import set_up_device
+from pipeline.train.startup import set_up_device
 from tests import simulated_gpu
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]

@@ -21,7 +21,7 @@ from typing import Any
 
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
-from pipeline.train.checkpointing.manager import CheckpointManager
+from pipeline.train.checkpoint_manager import CheckpointManager
 from pipeline.train.trainer import Trainer
 from tests.helpers import tiny_task as tiny
 

@@ -81,7 +81,7 @@ def main() -> None:
         in_flight=max_in_flight(schedule, shape, worker),
     )  # fmt: skip
     hooks = Hooks(inputs=lambda _: model.sample(batch), targets=lambda _: (labels, criterion.count(labels)))
-    executor = Executor(stage, transport, position=worker, shape=shape, hooks=hooks)
+    executor = Executor(stage, transport, position=worker, spec=shape, hooks=hooks)
     executor.run(program(schedule, shape, worker, range(shape.microbatches * 4)))
     print(
         json.dumps(

@@ -115,7 +115,7 @@ def run_stage(job: Job, position: int, transport: Any) -> tuple[Executor, dict[s
         learning_rate=lambda update: RATE[job.optimizer],
     )
     reducer = None if job.reducer is None else job.reducer(stage.weights)
-    executor = Executor(stage, transport, position=position, shape=shape, hooks=hooks, ties=ties, reducer=reducer)
+    executor = Executor(stage, transport, position=position, spec=shape, hooks=hooks, ties=ties, reducer=reducer)
     executor.run(program(schedule, shape, position, range(job.count)))
     transport.flush()
     state = WeightsState(stage).tensors() | OptimizerState(stage).tensors()

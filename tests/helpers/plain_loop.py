@@ -69,7 +69,9 @@ def task_of(x, labels, weights, *, criterion=None):
         train=data,
         val=data,
         order=lambda size, *, epoch, seed: torch.arange(size),
-        keep=lambda epoch, state: weights.update({k.removeprefix("model."): v.clone() for k, v in state.items()}),
+        on_epoch_end=lambda epoch, state: weights.update(
+            {k.removeprefix("model."): v.clone() for k, v in state.items()}
+        ),
     )
 
 

@@ -20,7 +20,7 @@ from pipeline.train import partitioning, trainer
 TIMEOUT_S = 3
 STEPS = {  # name -> the rank that is slow in it, and the functions before which it is
     "cutting": (0, []),
-    "tracing": (1, [(fit, "train"), (loop_rank, "prepare_process")]),
+    "tracing": (1, [(fit, "train"), (loop_rank, "prepare_run")]),
     "profiling": (0, [(partitioning, "balanced_partition")]),
     "checking": (0, [(fit, "share_initial_weights"), (loop_rank, "share_initial_weights")]),
     "reading": (1, [(trainer, "make_stage")]),

@@ -186,7 +186,7 @@ def compressed_messages_change_shape_and_format(world: World) -> None:
 
 def messages_of_several_stages_do_not_mix(world: World) -> None:
     """Workers that hold two stages each send and receive the messages of both in any order."""
-    transport = world.make(laps=2)
+    transport = world.make(stages_per_worker=2)
     sizes = {"A": 7, "A1": 70_000, "G": 70_000, "G1": 7}
 
     def any_order(seed: int) -> list[tuple[str, int]]:
@@ -346,7 +346,7 @@ def a_killed_peer_is_missed(world: World) -> None:
 
 def headers_and_carried_tensors_keep_step(world: World) -> None:
     """Runs the NCCL transport over Gloo groups, where every exchange blocks the host until it completes."""
-    transport, peer = world.make(carried=True, laps=2), 1 - world.stage
+    transport, peer = world.make(carried=True, stages_per_worker=2), 1 - world.stage
 
     def message(sender: int, number: int) -> tuple[Tensor, ...]:
         images = torch.full((number + 1, 3, 2, 2), float(sender)).to(memory_format=torch.channels_last)
@@ -457,10 +457,12 @@ def mpi_world() -> World:
 
     world = MPI.COMM_WORLD
 
-    def make(*, timeout_s: float = 30.0, oversubscribed: bool = True, laps: int = 1, piece_bytes: int = 1 << 30) -> Any:
+    def make(
+        *, timeout_s: float = 30.0, oversubscribed: bool = True, stages_per_worker: int = 1, piece_bytes: int = 1 << 30
+    ) -> Any:
         return MpiTransport(
             world,
-            who=WorkerId(world.rank, 4, HOSTS, laps),
+            who=WorkerId(world.rank, 4, HOSTS, stages_per_worker),
             timeout_s=timeout_s,
             oversubscribed=oversubscribed,
             piece_bytes=piece_bytes,
@@ -481,9 +483,11 @@ def gloo_world(folder: Path) -> World:
     dist.init_process_group("gloo", store=store, rank=stage, world_size=stages)
     rounds = iter(range(1 << 30))
 
-    def make(*, timeout_s: float = 30.0, oversubscribed: bool = True, laps: int = 1, carried: bool = False) -> Any:
+    def make(
+        *, timeout_s: float = 30.0, oversubscribed: bool = True, stages_per_worker: int = 1, carried: bool = False
+    ) -> Any:
         group = dist.new_group(list(range(stages)))
-        who = WorkerId(stage, 4, HOSTS, laps)
+        who = WorkerId(stage, 4, HOSTS, stages_per_worker)
         host = TorchTransport(group, who=who, timeout_s=timeout_s)
         if not carried:
             return host

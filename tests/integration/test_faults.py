@@ -15,8 +15,8 @@ from safetensors.torch import load_file
 
 from heturun.launch.events import Closed, Elastic, Exited, Started
 from heturun.launch.supervisor.elastic_policy import END_S, AbandonPipeline, FaultPolicy, SupervisorState
-from pipeline.train.checkpointing import dcp
-from pipeline.train.checkpointing.directory import checkpoints
+from pipeline.checkpointing import dcp
+from pipeline.checkpointing.directory import checkpoints
 from tests.conftest import thorough
 from tests.helpers.faulty_jobs import FaultyJob, check_final_average, check_state_transfers, tiny_job
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import torch
 
-from pipeline.train.checkpointing import dcp
+from pipeline.checkpointing import dcp
 from tests.conftest import thorough
 from tests.helpers.tiny_task import even_cut, losses
 

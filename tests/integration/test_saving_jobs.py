@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
-from pipeline.train.checkpointing import dcp
-from pipeline.train.checkpointing.directory import checkpoints
+from pipeline.checkpointing import dcp
+from pipeline.checkpointing.directory import checkpoints
 from tests.conftest import thorough
 from tests.helpers.faulty_jobs import tiny_job
 

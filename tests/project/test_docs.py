@@ -17,9 +17,9 @@ import pipeline.compat.mxnet.translate as mxnet
 import pipeline.compat.sgd_for_vision.translate as vision
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.compat.chocosgd.flags import parse as choco_parse
-from pipeline.compat.cifar_zoo.flags import parse as zoo_parse
+from pipeline.compat.cifar_zoo.translate import parse as zoo_parse
 from pipeline.compat.mxnet.flags import parse as mxnet_parse
-from pipeline.compat.sgd_for_vision.flags import parse as vision_parse
+from pipeline.compat.sgd_for_vision.translate import parse as vision_parse
 from pipeline.settings import Settings
 from tests.conftest import ROOT
 

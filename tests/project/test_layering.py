@@ -36,10 +36,8 @@ LAYERS: dict[str, str] = {
     "data": "core models transport coordination",
     "stage": "core schedules models transport",
     "report": "core models data",
-    "timelines": "core schedules report",
-    "simulation": (
-        "core schedules models transport coordination sync data placement stage report replicas timelines hetero"
-    ),
+    "checkpointing": "core cluster settings models data stage replicas",
+    "simulation": ("core schedules models transport coordination sync data placement stage report replicas hetero"),
     "hetero": "core models transport placement",
     "datasets": "core data models stage",
     "legacy": "*",
@@ -48,7 +46,7 @@ LAYERS: dict[str, str] = {
     "replicas": "core placement sync coordination cluster stage transport data report",
     "train": (
         "core placement settings cluster schedules models transport coordination sync data stage hetero report "
-        "timelines replicas datasets planning"
+        "checkpointing replicas datasets planning"
     ),
     "cli": "*",
     "compat": "*",
@@ -56,10 +54,10 @@ LAYERS: dict[str, str] = {
 # Modules that do no I/O and read no clock, environment or global random state. A package stands for all its modules.
 PURE = names(
     """
-    compat.chocosgd compat.cifar_zoo.flags compat.cifar_zoo.hosts compat.cifar_zoo.log_format compat.cifar_zoo.translate
+    compat.chocosgd compat.cifar_zoo.hosts compat.cifar_zoo.log_format compat.cifar_zoo.translate
     compat.dp_layout compat.flag_table compat.mxnet.augmentation compat.mxnet.batch_schedulers compat.mxnet.flags
     compat.mxnet.hostfile compat.mxnet.log_format compat.mxnet.translate compat.sgd_for_vision coordination.groups
-    coordination.rpc.codec coordination.rpc.downsample coordination.rpc.errors coordination.rpc.messages
+    coordination.rpc.codec coordination.rpc.errors coordination.rpc.messages
     coordination.rpc.retry coordination.rpc.serializer coordination.rpc.session coordination.state.gather
     coordination.state.handlers coordination.state.job coordination.state.machine coordination.state.membership
     coordination.state.reply_cache coordination.state.work_queue core.actions core.clock_offset core.io.encoding
@@ -70,7 +68,7 @@ PURE = names(
     models.forward_code models.layered models.min_batch_size models.mlp models.module_copies models.mxnet
     models.partition models.resnet models.shared models.zoo planning
     report.divergence report.live_stats report.log_format schedules settings stage.batchnorm stage.flight_recorder
-    stage.memory_estimate stage.optim.loss_scaler sync timelines.wait_analysis timelines.what_if train.lr.plateau
+    stage.memory_estimate stage.optim.loss_scaler sync analysis.wait_analysis analysis.what_if train.lr.plateau
     train.plan
     """
 )

@@ -15,10 +15,10 @@ COLLECTIVES = (
 )  # fmt: skip
 LOADERS = ("pickle", "cPickle", "dill", "cloudpickle", "marshal", "shelve", "joblib")
 EXEMPT_FILES = {
-    "pipeline/coordination/state/snapshot.py",
+    "pipeline/coordination/state/journal.py",
     "pipeline/datasets/vision/cifar.py",
-    "pipeline/train/checkpointing/dcp.py",
-    "pipeline/train/checkpointing/dcp_metadata.py",
+    "pipeline/checkpointing/dcp.py",
+    "pipeline/checkpointing/dcp_metadata.py",
 }  # these read files, through their own restricted unpickler
 
 

@@ -18,12 +18,12 @@ from heturun.__main__ import main as heturun
 from heturun.compare.storage import read_comparison, read_run, save_comparison
 from pipeline.analysis.trace_replay import tell
 from pipeline.api import recipe
+from pipeline.checkpointing import dcp
+from pipeline.checkpointing.migrations import restore_settings
 from pipeline.core.trace import write_chrome_trace
 from pipeline.errors import UserError
+from pipeline.report.recording import read_recordings, write_recording
 from pipeline.report.summary import write_reports
-from pipeline.timelines.recording import read_recordings, write_recording
-from pipeline.train.checkpointing import dcp
-from pipeline.train.checkpointing.migrations import restore_settings
 from pipeline.train.stateful import States
 from tests.conftest import ROOT
 from tests.helpers.threaded_jobs import train_in_threads

@@ -50,7 +50,7 @@ _DEVICES = {  # of even and of odd stages; a layout merges neighbouring stages o
 }
 _DUMP_S = 3.0  # for the processes of a job that hangs to print their stacks
 _PRELOAD = (
-    "pipeline.train.checkpointing.dcp",
+    "pipeline.checkpointing.dcp",
     "pipeline.datasets.synthetic",
     "torch.utils.tensorboard",
     "torch._dynamo",

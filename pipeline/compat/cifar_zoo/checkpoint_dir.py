@@ -16,10 +16,10 @@ from itertools import count
 from pathlib import Path
 from time import monotonic, sleep
 
+from pipeline.checkpointing.directory import checkpoints, head_of
+from pipeline.checkpointing.lock import DirectoryLock
 from pipeline.compat.cifar_zoo.log_format import ZooEpoch, best_accuracy, with_row
 from pipeline.compat.cifar_zoo.translate import BEST
-from pipeline.train.checkpointing.directory import checkpoints, head_of
-from pipeline.train.checkpointing.lock import DirectoryLock
 
 LOG = "log.txt"
 _RUN_FILE = re.compile(rf"step-\d+(-\d+)?|latest|{BEST}|{re.escape(LOG)}|report|tensorboard")

@@ -13,6 +13,7 @@ from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from pipeline.errors import PeerLost
 from pipeline.models import LayeredModel, build_whole, full_state
@@ -134,10 +135,12 @@ class SyncStore:
 class AsyncStore(SyncStore):
     """The kvstore `dist_async`: servers apply w <- w - g as soon as each gradient arrives."""
 
+    @override
     def exchange(self, arrays: Arrays) -> Arrays:
         self._step += 1
         return self._mixed(torch.cat([array.flatten() for array in arrays]))
 
+    @override
     def sums(self, pulled: Arrays) -> Arrays:
         """Read the weights by pushing zeros, and divide by the step count, since every step pushed the same arrays."""
         return [weights / -self._step for weights in self._mixed(torch.zeros_like(self._weights))]

@@ -78,7 +78,7 @@ class ParamsFiles:
         self._prefix, self._period = args["model_prefix"], args["save_period"]
         self._description, self._first_epoch, self._print = description(args), first_epoch, say
         if args["network"] == "googlenet":
-            self._description["pooling"] = "floor"  # read by `pipeline.train.checkpointing.googlenet_pooling`
+            self._description["pooling"] = "floor"  # read by `pipeline.checkpointing.googlenet_pooling`
         self._symbol = Path(f"{self._prefix}-symbol.json")
         self._failure = ""  # error of the latest save, if it failed
         check_outputs_writable([Output("model_prefix", self._symbol, "whole file")])

@@ -59,13 +59,13 @@ class RunningMeans:
 
 
 def progress_line(
-    wording: LogFormat, epoch: int, batch: int, batches: int, means: Mapping[str, tuple[float, float]]
+    line_format: LogFormat, epoch: int, batch: int, batches: int, means: Mapping[str, tuple[float, float]]
 ) -> str:
     """Return the progress line after batch `batch` of `batches`."""
     parts = [f"Epoch: [{epoch}][{batch:>{len(str(batches))}}/{batches}]"]
     for measured, (name, form) in COLUMNS.items():
         last, mean = means[measured]
-        parts.append(f"{wording.names.get(name, name)} {last:{form}} ({mean:{form}})")
+        parts.append(f"{line_format.names.get(name, name)} {last:{form}} ({mean:{form}})")
     return "\t".join(parts)
 
 
@@ -81,13 +81,19 @@ class VisionLogger:
     def __init__(
         self,
         rank: int,
-        wording: LogFormat,
+        line_format: LogFormat,
         *,
         batches: int,
         say: Callable[[str], None],
         beside: ScalarWriter | None = None,
     ) -> None:
-        self._rank, self._format, self._batches, self._print, self._next_writer = rank, wording, batches, say, beside
+        self._rank, self._format, self._batches, self._print, self._next_writer = (
+            rank,
+            line_format,
+            batches,
+            say,
+            beside,
+        )
         self._epoch = RunningMeans()
         self._shown = self._trained = 0  # updates at the last line, and at the end of the last epoch
         self._steps, self._seconds = 0, 0.0  # of this run

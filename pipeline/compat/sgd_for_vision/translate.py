@@ -2,18 +2,100 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import PurePath
 from typing import Any
 
+from pipeline.cli import OneLineParser
 from pipeline.compat.cifar_zoo.translate import DEFAULT_DIRECTORY, FILES, ZooJob, run_directory
-from pipeline.compat.flag_table import check_flags, rename_options, settings_fields
-from pipeline.compat.sgd_for_vision.flags import FLAGS
+from pipeline.compat.flag_table import (
+    FlagTable,
+    add_flags,
+    check_flags,
+    compat_flag,
+    default_values,
+    rename_options,
+    settings_fields,
+    with_both_spellings,
+)
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 
+METHODS = ("single_process", "multiple_processes")
+_BACKEND = "ignored: nccl is used on GPUs and gloo on CPUs"
+
+
+_BASE_FLAGS: FlagTable = {
+    "arch": compat_flag("-a --arch", "resnet18", help="any of torchvision's models"),
+    "pretrained": compat_flag("--pretrained", False, help="start from torchvision's pretrained weights"),
+    "workers": compat_flag("-j --workers", 4, help="data loader processes, limited by the available cores"),
+    "epochs": compat_flag("--epochs", 90, field="epochs"),
+    "start_epoch": compat_flag("--start-epoch", 0, unsupported="--resume restores the epoch; leave it out"),
+    "batch_size": compat_flag("-b --batch-size", 256, field="batch_size", help="global batch size"),
+    "lr": compat_flag("--lr --learning-rate", 0.1, field="learning_rate", help="divided by 10 every 30 epochs"),
+    "momentum": compat_flag("--momentum", 0.9, field="momentum"),
+    "weight_decay": compat_flag("--wd --weight-decay", 1e-4, field="weight_decay"),
+    "print_freq": compat_flag("-p --print-freq", 10, field="disp_batches", help="batches between log lines"),
+    "resume": compat_flag(
+        "--resume", help="resume from the newest checkpoint in this directory, or from checkpoint.pth.tar"
+    ),
+    "evaluate": compat_flag("-e --evaluate", False, help="only test what --resume or --pretrained names"),
+    "seed": compat_flag("--seed", kind=int, help="seed shared by all processes (default: 0)"),
+    "local_sgd": compat_flag("--local-sgd", False, help="average models periodically instead of gradients every step"),
+    "local_steps": compat_flag("--local-steps", 8, field="local_steps", help="steps between two averages"),
+    "initial_steps": compat_flag("--initial-steps", 0, field="initial_steps", help="steps before local SGD starts"),
+    "initial_step_method": compat_flag(
+        "--initial-step-method",
+        METHODS[0],
+        choices=METHODS,
+        field="initial_step_method",
+        help="initial steps: copy one process's model at their end, or average after each",
+    ),
+    "multiprocessing_distributed": compat_flag(
+        "--multiprocessing-distributed", False, help="a process for every GPU of every node"
+    ),
+    "nprocs": compat_flag("--nprocs", kind=int, help="processes on each node: as many as GPUs, or 2 on CPUs"),
+    "world_size": compat_flag("--world-size", -1, help="nodes; without --multiprocessing-distributed processes"),
+    "rank": compat_flag("--rank", -1, help="index of this node or process, from 0"),
+    "gpu": compat_flag("--gpu", kind=int, help="the only GPU to use"),
+    "dist_url": compat_flag("--dist-url", help="tcp://HOST:PORT of the rendezvous on the first node, or env://"),
+    "dist_backend": compat_flag("--dist-backend", "nccl", choices=("nccl", "gloo", "mpi"), ignored=_BACKEND),
+}
+FLAGS: FlagTable = {name: with_both_spellings(flag) for name, flag in _BASE_FLAGS.items()}
+CIFAR = "cifar.py"
+CIFAR_FIXED_VALUES: Mapping[str, Any] = {  # cifar.py has no flags for these
+    "arch": "small",
+    "pretrained": False,
+    "start_epoch": 0,
+    "local_sgd": True,
+    "multiprocessing_distributed": True,
+    "gpu": None,
+}
+CIFAR_FLAGS: FlagTable = {
+    name: replace(flag, default=16) if name == "local_steps" else flag
+    for name, flag in FLAGS.items()
+    if name not in CIFAR_FIXED_VALUES
+}
+
+
 LOCAL_SGD_FIELDS = ("local_steps", "initial_steps", "initial_step_method")
 LR_DECAY_EPOCHS = 30  # epochs
+
+
+# Table of the flags of imagenet.py (also called imtest.py) and of cifar.py, which has fewer and other defaults.
+#
+# --initial-steps and --initial_steps are the same flag, because the original README uses both spellings.
+
+
+def parse(argv: Sequence[str], *, script: str) -> dict[str, Any]:
+    """Return the value of every flag, plus the data directory as "data". A usage error exits with status 2."""
+    table, fixed = (CIFAR_FLAGS, CIFAR_FIXED_VALUES) if script == CIFAR else (FLAGS, {})
+    parser = OneLineParser(prog=script, description="Local SGD for vision, on heturun.", allow_abbrev=False)
+    data_help = "cifar-10-batches-py, or its parent directory" if script == CIFAR else "directory with train/ and val/"
+    parser.add_argument("data", metavar="DIR", help=data_help)
+    add_flags(parser, table)
+    return {**fixed, **default_values(table), **vars(parser.parse_args(list(argv)))}
 
 
 def translate(

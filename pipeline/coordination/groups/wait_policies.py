@@ -21,6 +21,8 @@ from heapq import heappop, heappush
 from math import inf
 from typing import NamedTuple, Protocol
 
+from typing_extensions import override
+
 HISTORY_SIZE = 8  # compute times kept per worker
 GAIN = 0.3  # the value of one more member, in batches
 BUDGET = 0.1  # the fraction of its compute time that a worker waits on average, at most
@@ -82,6 +84,7 @@ class _NoDelay(_Delay):
     def __init__(self) -> None:
         self.part = self.LEAST
 
+    @override
     def learn(self, wait: float, period: float, worker: _History) -> None:
         """There is nothing to learn."""
 
@@ -250,6 +253,7 @@ class HiddenWait(AdaptiveWait):
         super().__init__(pipelines)
         self._delay = _NoDelay()
 
+    @override
     def deadline(self, now: float, *, missing: int, full: bool) -> Deadline:
         deadline = super().deadline(now, missing=missing, full=full)
         if self._waiting > 1:

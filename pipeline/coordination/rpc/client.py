@@ -22,6 +22,7 @@ from functools import partial
 from typing import Any
 
 import zmq
+from typing_extensions import override
 
 from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.coordination.rpc.codec import Message
@@ -130,13 +131,15 @@ class Client(ClientApi):
         self._thread.start()
         return future.result()
 
+    @override
     def done(self, k: int) -> None:
         with self._lock:
             self._session.done(k)
 
-    def told(self) -> list[Any]:
+    @override
+    def received_values(self) -> list[Any]:
         with self._lock:
-            return self._session.told()
+            return self._session.received_values()
 
     def bye(self) -> None:
         """Leave the job, and wait briefly for the coordinator to acknowledge it."""
@@ -176,6 +179,7 @@ class Client(ClientApi):
             self._no_successor, self._woken = why, True
             self._wake_thread()
 
+    @override
     def ask(self, request: Message) -> Future[Any]:
         what, slice_s = f"the coordinator's reply ({name_of(type(request))})", self._session.hello.timeout_s / 4
         future: Future[Any] = DeadlineFuture(self._longest_s, what, renewed=self._renew, slice_s=slice_s)

@@ -99,8 +99,8 @@ class ClientApi(ABC):
         """Report, with the next request, that this pipeline has finished its batches up to `k`. Stage 0 calls it."""
 
     @abstractmethod
-    def told(self) -> list[Any]:
-        """Return the values forwarded to this worker by `tell` since the last call."""
+    def received_values(self) -> list[Any]:
+        """Return the values forwarded to this worker by `send_to_logger` since the last call."""
 
     def begin(self, segment: int, first: int, stop: int) -> None:
         """Start a segment with the global batches [first, stop). Every worker calls it; the first call counts."""
@@ -154,7 +154,7 @@ class ClientApi(ABC):
         """Agree on the first value proposed under `key`. It is kept until its segment ends; -1 keeps it for ever."""
         return self.ask(ProposeFirst(key, value, segment))
 
-    def tell(self, value: Any) -> None:
+    def send_to_logger(self, value: Any) -> None:
         """Forward a JSON value to the logging rank (the last stage of the first live pipeline), without waiting."""
         self.ask(SendToLogger(value))
 

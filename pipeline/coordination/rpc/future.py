@@ -7,6 +7,8 @@ from concurrent.futures import Future
 from concurrent.futures import TimeoutError as NotYet
 from typing import TypeVar
 
+from typing_extensions import override
+
 from pipeline.errors import PeerTimeout
 
 SLICE_S = 1.0  # waits are counted in slices, so a freeze of this process costs at most one
@@ -27,6 +29,7 @@ class DeadlineFuture(Future[T]):
         self._longest_s, self._what = longest_s, what
         self._renewed, self._slice_s = renewed, min(slice_s, SLICE_S)
 
+    @override
     def result(self, timeout: float | None = None) -> T:
         """Return the result, or raise the future's exception.
 
@@ -38,6 +41,7 @@ class DeadlineFuture(Future[T]):
             self._await()
         return super().result(0 if timeout is None else timeout)
 
+    @override
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Return the future's exception or None; time out as `result` does."""
         if timeout is None:

@@ -193,7 +193,7 @@ class Session:
         events, self._events = self._events, []
         return events
 
-    def told(self) -> list[Any]:
+    def received_values(self) -> list[Any]:
         """Return the values forwarded to this worker since the last call."""
         values, self._forwarded = self._forwarded, []
         return values

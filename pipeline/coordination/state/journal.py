@@ -11,26 +11,44 @@ a replacement therefore looks like a broken connection: they resend their open r
 
 from __future__ import annotations
 
+import io
 import json
+import pickle
 import struct
+import sys
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from enum import IntEnum
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
+
+from typing_extensions import override
 
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.coordination.rpc.codec import Malformed
 from pipeline.coordination.rpc.serializer import Payload
 from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.coordination.state.reply_cache import Outgoing
-from pipeline.coordination.state.snapshot import dump_state, load_state
 
 SNAPSHOT_EVERY = 5000  # records; replaying them takes a fraction of a second
 SNAPSHOT_BYTES_PER_RECORD = 50  # a larger state is saved less often, which bounds the cost per record
 MAX_LOG_BYTES = 32 << 20  # of the records after a snapshot
 
 _HEADER = struct.Struct("!BdIHI")  # kind, time, checksum, length of the sender, length of the body
+
+
+_STATE_MODULES = (
+    "pipeline.coordination.groups.",
+    "pipeline.coordination.state.",
+    "pipeline.coordination.rpc.messages",
+    "pipeline.core.server_ring",
+    "pipeline.core.topologies.",
+)
+_CONTAINERS = {
+    "array": ("array", "_array_reconstructor"),
+    "builtins": ("dict", "int", "list", "range", "set"),
+    "collections": ("Counter", "defaultdict", "deque"),
+}
 
 
 class JournalStorage(Protocol):
@@ -112,6 +130,7 @@ class JournalledStateMachine(CoordinatorStateMachine):
             self.take_notes()  # the predecessor has printed them
         self._snapshot(now)
 
+    @override
     def handle(self, worker_id: bytes, payload: Payload, now: float) -> Outgoing:
         try:
             outgoing = super().handle(worker_id, payload, now)
@@ -120,14 +139,17 @@ class JournalledStateMachine(CoordinatorStateMachine):
             raise
         return self._log(Kind.MESSAGE, now, outgoing, worker_id, payload)
 
+    @override
     def tick(self, now: float) -> Outgoing:
         wake = self.next_wake
         return [] if wake is None or now < wake else self._log(Kind.TICK, now, super().tick(now))
 
+    @override
     def lost(self, pipeline: int, reason: str, now: float, *, incarnation: int | None = None) -> Outgoing:
         outgoing = super().lost(pipeline, reason, now, incarnation=incarnation)
         return self._log(Kind.LOST, now, outgoing, body=json.dumps([pipeline, reason, incarnation]).encode())
 
+    @override
     def paused(self, seconds: float, now: float) -> None:
         super().paused(seconds, now)
         self._log(Kind.PAUSED, now, [], body=json.dumps(seconds).encode())
@@ -190,3 +212,53 @@ class MemoryStorage:
 
     def replace(self, data: bytes) -> None:
         self.data = bytearray(data)
+
+
+# Serialise the coordinator's state, for the snapshot at the head of its journal.
+#
+# A snapshot never leaves its host: it is written to, and read from, a directory that only the job's user can access.
+# Even so, the loader builds nothing but containers and the coordinator's own state classes.
+
+
+def dump_state(state: object, external: Sequence[object]) -> bytes:
+    """Serialise `state`. The objects in `external` are stored as references; `load_state` needs their equivalents."""
+    indices, file = {id(each): index for index, each in enumerate(external)}, io.BytesIO()
+
+    class Writer(pickle.Pickler):
+        @override
+        def persistent_id(self, value: Any) -> int | None:
+            return indices.get(id(value))
+
+    Writer(file, pickle.HIGHEST_PROTOCOL).dump(state)
+    return file.getvalue()
+
+
+def load_state(data: bytes, external: Sequence[object]) -> Any:
+    """Rebuild what `dump_state` serialised.
+
+    Raises:
+        ValueError: the data is damaged, or names anything but a state class.
+    """
+
+    class Reader(pickle.Unpickler):
+        @override
+        def persistent_load(self, index: Any) -> object:
+            return external[index]
+
+        @override
+        def find_class(self, module: str, name: str) -> Any:
+            return _state_class(module, name)
+
+    try:
+        return Reader(io.BytesIO(data)).load()
+    except (pickle.UnpicklingError, EOFError) as error:
+        raise ValueError(f"a damaged snapshot: {error}") from error
+
+
+def _state_class(module: str, name: str) -> Any:
+    found = getattr(sys.modules.get(module), name, None)
+    if name in _CONTAINERS.get(module, ()):
+        return found
+    if isinstance(found, type) and (found.__module__.startswith(_STATE_MODULES) or issubclass(found, GroupScheduler)):
+        return found
+    raise ValueError(f"a snapshot names {module}.{name}, which is no part of the coordinator's state")

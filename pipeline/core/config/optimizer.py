@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from itertools import pairwise
 
+from typing_extensions import override
+
 from pipeline.core.config.base import FIT
 from pipeline.core.config.training import TrainingConfig
 from pipeline.core.options.default import Default
@@ -74,6 +76,7 @@ class OptimizerConfig(TrainingConfig):
         requires_optimizer=("lbsgd",),
     )
 
+    @override
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.momentum >= 1:
@@ -134,6 +137,7 @@ class LearningRateConfig(OptimizerConfig):
     )
     lr_power: float | None = flag(None, "exponent of the poly schedule (default: 2)", gt=0)
 
+    @override
     def __post_init__(self) -> None:
         super().__post_init__()
         self._check_warmup()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 
+from typing_extensions import override
+
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import flag
 from pipeline.core.options.value_parsers import duration_s, parse_interval
@@ -46,6 +48,7 @@ class CheckpointConfig(Config):
     )
     export: str | None = flag(None, "write the trained weights to FILE as safetensors", metavar="FILE")
 
+    @override
     def __post_init__(self) -> None:
         if isinstance(self.checkpoint_every, str):
             object.__setattr__(self, "checkpoint_every", parse_interval(self.checkpoint_every))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from typing_extensions import override
+
 from pipeline.core.activation_compression import BYTES_PER_VALUE
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import NAMES, flag
@@ -36,6 +38,7 @@ class DataConfig(Config):
     )
     test_io: int = flag(0, "1: only load data and print samples/s, without training", metavar="{0,1}")
 
+    @override
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.test_io not in (0, 1):
@@ -77,6 +80,7 @@ class TrainingConfig(Config):
         "stop", "what to do after three consecutive NaN or infinite losses", choices=("stop", "warn", "off")
     )
 
+    @override
     def __post_init__(self) -> None:
         given: object = self.batch_size
         if isinstance(given, tuple | list):

@@ -6,6 +6,8 @@ import argparse
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
+from typing_extensions import override
+
 from pipeline.core.registry import nearest
 from pipeline.errors import shorten_message
 
@@ -13,6 +15,7 @@ from pipeline.errors import shorten_message
 class Parser(argparse.ArgumentParser):
     """An ArgumentParser that reports errors in one line, and suggests the nearest option for an unknown one."""
 
+    @override
     def error(self, message: str) -> NoReturn:
         self.exit(2, f"{self.format_error(message)}\n")
 
@@ -20,6 +23,7 @@ class Parser(argparse.ArgumentParser):
         """Return the line to print for an error message."""
         return f"{self.prog}: error: {shorten_message(' '.join(message.split()))}"
 
+    @override
     def parse_args(self, args: Any = None, namespace: Any = None) -> Any:
         parsed, unknown = self.parse_known_args(args, namespace)
         if unknown:

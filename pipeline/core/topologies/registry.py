@@ -12,58 +12,60 @@ from pipeline.errors import UserError
 
 @dataclass(frozen=True, kw_only=True)
 class TopologyEntry(RegistryEntry):
-    """A topology; `home` maps the number of replicas to its mixing matrices, or to None if it has no such size.
+    """A topology; `entry_point` maps the number of replicas to its mixing matrices, or to None if it has no such size.
 
     Attributes:
-        number: if the name takes a parameter (NAME:NUMBER), its default. `home` gets it as a second argument.
+        number: if the name takes a parameter (NAME:NUMBER), its default. `entry_point` gets it as a second argument.
     """
 
     number: int | None = None
 
 
 TOPOLOGIES: dict[str, TopologyEntry] = {
-    "complete": TopologyEntry(home="pipeline.core.topologies.static:complete", help="complete graph: all pairs"),
-    "ring": TopologyEntry(home="pipeline.core.topologies.static:ring", help="ring: two neighbours each"),
+    "complete": TopologyEntry(entry_point="pipeline.core.topologies.static:complete", help="complete graph: all pairs"),
+    "ring": TopologyEntry(entry_point="pipeline.core.topologies.static:ring", help="ring: two neighbours each"),
     "torus": TopologyEntry(
-        home="pipeline.core.topologies.static:torus",
+        entry_point="pipeline.core.topologies.static:torus",
         help="2D torus: up to four neighbours each; any count that is not prime",
     ),
-    "star": TopologyEntry(home="pipeline.core.topologies.static:star", help="star with replica 0 at the centre"),
-    "chain": TopologyEntry(home="pipeline.core.topologies.static:chain", help="path: an open ring, and a tree"),
+    "star": TopologyEntry(entry_point="pipeline.core.topologies.static:star", help="star with replica 0 at the centre"),
+    "chain": TopologyEntry(entry_point="pipeline.core.topologies.static:chain", help="path: an open ring, and a tree"),
     "binary-trees": TopologyEntry(
-        home="pipeline.core.topologies.time_varying:binary_trees",
+        entry_point="pipeline.core.topologies.time_varying:binary_trees",
         help="two alternating binary trees: at most three neighbours per step",
     ),
     "exponential": TopologyEntry(
-        home="pipeline.core.topologies.static:exponential",
+        entry_point="pipeline.core.topologies.static:exponential",
         help="directed: each receives from the replicas 1, 2, 4, 8 ... places before it",
     ),
     "one-peer-exponential": TopologyEntry(
-        home="pipeline.core.topologies.time_varying:one_peer_exponential",
+        entry_point="pipeline.core.topologies.time_varying:one_peer_exponential",
         help="one edge of the exponential graph per step; exact consensus after log2 n steps if n is a power of 2",
     ),
     "base-k": TopologyEntry(
-        home="pipeline.core.topologies.time_varying:base_k",
+        entry_point="pipeline.core.topologies.time_varying:base_k",
         help="finite-time consensus for any count; `base-k:3` has fewer than 3 peers per step, and `base-k` "
         "means `base-k:2`",
         number=2,
     ),
     "hypercube": TopologyEntry(
-        home="pipeline.core.topologies.static:hypercube", help="neighbours' indices differ in one bit; 2^k replicas"
+        entry_point="pipeline.core.topologies.static:hypercube",
+        help="neighbours' indices differ in one bit; 2^k replicas",
     ),
     "expander": TopologyEntry(
-        home="pipeline.core.topologies.static:expander",
+        entry_point="pipeline.core.topologies.static:expander",
         help="ring plus an edge to the inverse modulo n; any prime count",
     ),
     "margulis-expander": TopologyEntry(
-        home="pipeline.core.topologies.static:margulis", help="Margulis expander, up to 8 neighbours; k^2 replicas"
+        entry_point="pipeline.core.topologies.static:margulis",
+        help="Margulis expander, up to 8 neighbours; k^2 replicas",
     ),
     "social": TopologyEntry(
-        home="pipeline.core.topologies.static:social",
+        entry_point="pipeline.core.topologies.static:social",
         help="Davis Southern Women graph, 2 to 14 neighbours; 32 replicas",
     ),
     "random-regular": TopologyEntry(
-        home="pipeline.core.topologies.static:random_regular",
+        entry_point="pipeline.core.topologies.static:random_regular",
         help="random regular graph of degree D, as `random-regular:D` (default: 4)",
         number=4,
     ),

@@ -28,6 +28,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.data.loader import Key
 from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, required_data_dir
@@ -103,6 +104,7 @@ class Shards:
         self._reading = threading.Lock()  # a file must not be closed during a read
         self._process = os.getpid()
 
+    @override
     def __getstate__(self) -> dict[str, Any]:
         kept = {name: value for name, value in self.__dict__.items() if name != "_reading"}
         return kept | {"_handles": OrderedDict(), "_process": 0}  # the receiver reopens the files

@@ -4,25 +4,118 @@ from __future__ import annotations
 
 import os
 import re
+import struct
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
+from typing_extensions import override
 
-from pipeline.datasets.recordio.container import MAGIC, WHOLE, chunks, frame, unframe
 from pipeline.datasets.recordio.index_files import index_line, read_offsets
 from pipeline.datasets.recordio.record import HEADER, ImageRecord, unpack
 from pipeline.errors import UserError
+
+MAGIC = 0xCED7230A
+MAGIC_BYTES = MAGIC.to_bytes(4, "little")
+HEAD = struct.Struct("<II")
+LONGEST = 2**29 - 1  # bytes
+WHOLE, FIRST, MIDDLE, LAST = range(4)
+
 
 T = TypeVar("T")
 READERS = 16  # threads that read labels; disks and network file systems serve many requests at once
 # The head of a chunk, the header of an image, and the label behind it where it was packed as a list.
 START = np.dtype("<u4, <u4, <u4, <f4, <u8, <u8, <f4")
+
+
+# RecordIO's container format: a sequence of byte records.
+#
+#     0a 23 d7 ce | flag (3 bits), length (29 bits) | data | zeros up to a multiple of 4
+#
+#     flag 0          a whole record
+#     flags 1 2 2 3   first, middle and last chunk of a record
+#
+# At offsets that are multiples of 4, the magic bytes occur only at the start of a chunk. A record that contains them
+# at such an offset is split there and they are dropped; the reader puts them back. Integers are little-endian.
+
+
+class Chunk(NamedTuple):
+    """A chunk's offset in the file (`at`), and the range of its data."""
+
+    flag: int
+    at: int
+    start: int
+    stop: int
+
+    @property
+    def begins_a_record(self) -> bool:
+        return self.flag in (WHOLE, FIRST)
+
+
+def frame(record: bytes) -> bytes:
+    """Encode a record as it is stored in the file.
+
+    >>> frame(b"hello").hex(" ", 4)
+    '0a23d7ce 05000000 68656c6c 6f000000'
+    """
+    if len(record) > LONGEST:
+        raise UserError(f"a record of {len(record)} bytes; RecordIO holds {LONGEST} at most")
+    pieces = list(_cut_at_magic(record))
+    flags = [WHOLE] if len(pieces) == 1 else [FIRST, *[MIDDLE] * (len(pieces) - 2), LAST]
+    chunks = [HEAD.pack(MAGIC, flag << 29 | len(piece)) + piece for flag, piece in zip(flags, pieces, strict=True)]
+    return b"".join((*chunks, bytes(-len(record) % 4)))
+
+
+def _cut_at_magic(record: bytes) -> Iterator[bytes]:
+    start = at = 0
+    while (at := record.find(MAGIC_BYTES, at)) >= 0:
+        if at % 4:
+            at += 1
+            continue
+        yield record[start:at]
+        start = at = at + 4
+    yield record[start:]
+
+
+def unframe(data: bytes) -> bytes:
+    """Decode the single record in `data`.
+
+    Raises:
+        ValueError: as `chunks`, or there is not exactly one record.
+    """
+    found = list(chunks(lambda at, length: data[at : at + length], len(data)))
+    if sum(chunk.begins_a_record for chunk in found) != 1:
+        raise ValueError(f"{len(data)} bytes hold several records, or none")
+    return MAGIC_BYTES.join([data[chunk.start : chunk.stop] for chunk in found])
+
+
+def chunks(read: Callable[[int, int], bytes], size: int) -> Iterator[Chunk]:
+    """Yield the chunks of a file of `size` bytes, which is accessed through `read(at, length)`.
+
+    Raises:
+        ValueError: a chunk header is invalid, or the file is truncated.
+    """
+    at, inside = 0, False
+    while at < size:
+        head = read(at, HEAD.size)
+        if len(head) < HEAD.size:
+            raise ValueError(f"truncated: the file ends at byte {size}, in the head of a record")
+        magic, word = HEAD.unpack(head)
+        flag, length = word >> 29, word & LONGEST
+        if magic != MAGIC or flag not in ((MIDDLE, LAST) if inside else (WHOLE, FIRST)):
+            raise ValueError(f"not RecordIO: found {head.hex()} at byte {at}, expected a record header")
+        chunk = Chunk(flag, at, at + HEAD.size, at + HEAD.size + length)
+        at, inside = chunk.stop + -length % 4, flag in (FIRST, MIDDLE)
+        if at > size:
+            raise ValueError(f"truncated: the record at byte {chunk.at} ends at byte {at}, the file at {size}")
+        yield chunk
+    if inside:
+        raise ValueError(f"truncated: the file ends at byte {size}, between two parts of a record")
 
 
 class RecordFile:
@@ -37,6 +130,7 @@ class RecordFile:
         weakref.finalize(self, os.close, self._descriptor)
         self.size = os.fstat(self._descriptor).st_size
 
+    @override
     def __reduce__(self) -> tuple[Any, ...]:
         return RecordFile, (self.path,)
 

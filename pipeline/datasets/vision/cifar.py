@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.datasets.base import Labels, Options, Split, Splits, existing_directory, required_data_dir
 from pipeline.datasets.images import Images, TensorImages
@@ -132,6 +133,7 @@ def _unpickle(path: Path, variant: Variant) -> dict[str, Any]:
 class _NumpyOnly(pickle.Unpickler):
     """An unpickler that allows only arrays and plain values."""
 
+    @override
     def find_class(self, module: str, name: str) -> Any:
         allowed = {"_reconstruct", "ndarray", "dtype", "_frombuffer", "scalar"}
         if (module.split(".")[0] == "numpy" and name in allowed) or (module, name) == ("_codecs", "encode"):

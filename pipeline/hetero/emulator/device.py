@@ -21,11 +21,13 @@ NO_WAIT_S = 1e-4  # a shorter wait means that the message had already arrived
 
 
 class EmulatedDevice:
-    """Stretches operations to the durations in `pace`. It is also the `Clock` of a simulated straggler."""
+    """Stretches operations to the durations in `durations`. It is also the `Clock` of a simulated straggler."""
 
-    def __init__(self, pace: Mapping[Op, float], clock: DeadlineClock) -> None:
-        halves = {op: share * pace[Op.BACKWARD] for op, share in BACKWARD_SHARES.items() if Op.BACKWARD in pace}
-        self._pace, self._clock = {**halves, **pace}, clock
+    def __init__(self, durations: Mapping[Op, float], clock: DeadlineClock) -> None:
+        halves = {
+            op: share * durations[Op.BACKWARD] for op, share in BACKWARD_SHARES.items() if Op.BACKWARD in durations
+        }
+        self._durations, self._clock = {**halves, **durations}, clock
         self._free_at = inf  # when the device finishes its queued work; unknown at first
 
     def wrap(self, handlers: Handlers) -> Handlers:
@@ -33,8 +35,8 @@ class EmulatedDevice:
         return {op: self._wrapped(op, handler) for op, handler in handlers.items()}
 
     def _wrapped(self, op: Op, handler: Callable[[Action], object]) -> Callable[[Action], object]:
-        if op in self._pace:
-            return self._lasting(handler, self._pace[op])
+        if op in self._durations:
+            return self._lasting(handler, self._durations[op])
         if op.traits.waits:
             return self._waiting(handler)
         return self._holding(handler) if op.traits.holds_device else handler

@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from pipeline.hetero.emulator.spec import Emulation
 from pipeline.models.criterion import LogFormat, TensorSums, mean_of
@@ -30,6 +31,7 @@ class _EmulatedOp(torch.autograd.Function):
     """The forward and backward of an emulated block."""
 
     @staticmethod
+    @override
     def forward(ctx: Any, x: Tensor, weight: Tensor, memory: BufferPool) -> Tensor:
         sample, so_far = x.unbind(1)  # (batch,) each
         measured = weight[:MEASURED]
@@ -41,6 +43,7 @@ class _EmulatedOp(torch.autograd.Function):
         return y
 
     @staticmethod
+    @override
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, Tensor, None]:
         sample, weight = ctx.saved_tensors
         pull = gradient[:, 1]  # each sample's weight in the loss
@@ -57,6 +60,7 @@ class EmulatedBlock(nn.Module):
         self.weight = nn.Parameter(torch.randn(max(1, round(emulation.param_mb * 1e6 / 4))))
         self._memory = BufferPool()  # of gradients
 
+    @override
     def forward(self, x: Tensor) -> Tensor:
         y: Tensor = _EmulatedOp.apply(x, self.weight, self._memory)
         return y
@@ -70,7 +74,7 @@ class EmulatedCriterion:
 
     names = ("loss", "samples")
     uneven = False
-    wording = LogFormat(
+    log_format = LogFormat(
         "{epoch} TRAIN loss {loss:.4f} lr {lr:.2e}, time {seconds:.4f}",
         "{epoch} EVAL  loss {loss:.4f}",
         "loss={loss:f}",

@@ -10,6 +10,8 @@ import sys
 import time
 from typing import Protocol
 
+from typing_extensions import override
+
 MAX_SPIN_S = 2.5e-4
 _PR_SET_TIMERSLACK = 29
 
@@ -57,6 +59,7 @@ class SpinClock(SleepClock):
         super().__init__()
         self._early_s = 1e-4  # the estimated overshoot of a sleep
 
+    @override
     def wait_until(self, moment: float) -> None:
         """Return at `moment`, never before it."""
         left = moment - time.perf_counter() - self._early_s

@@ -13,6 +13,7 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 from torchvision.models.inception import BasicConv2d, InceptionA, InceptionB, InceptionC, InceptionD, InceptionE
+from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.mxnet.initializers import network
@@ -85,6 +86,7 @@ class InceptionUnit(nn.Module):
         ):
             self.add_module(branch, module)
 
+    @override
     def forward(self, x: Tensor) -> Tensor:
         x = self.pool(x)
         branches = (

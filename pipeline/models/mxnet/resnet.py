@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.layered import Block, LayeredModel, Tensors
@@ -128,6 +129,7 @@ class ResidualUnit(nn.Module):
             self.add_module(f"conv{number}", convolution)
         self.sc = nn.Conv2d(inputs, outputs, 1, stride=stride, bias=False) if projects else None
 
+    @override
     def forward(self, x: Tensor) -> Tensor:
         shortcut, y = x, x
         for number in range(1, self._count + 1):

@@ -16,6 +16,7 @@ from functools import partial
 
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.mxnet.initializers import network
@@ -104,6 +105,7 @@ class PostActivationUnit(nn.Module):
             self.add_module(shortcut[0], nn.Conv2d(inputs, outputs, 1, stride=stride, bias=False))
             self.add_module(shortcut[1], batch_norm(outputs))
 
+    @override
     def forward(self, x: Tensor) -> Tensor:
         y = x
         for number in range(1, self._count + 1):

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from pipeline.core.startup import report_progress
 from pipeline.models.boundary import Tensors
@@ -233,17 +234,20 @@ class ReplayBlock(nn.Module):
             path, _, key = name.rpartition(".")
             _show(_node(self, path), model.get_submodule(path), key)
 
+    @override
     def forward(self, *tensors: Tensor) -> Tensors:
         if self._replay_segment is None:
             self._replay_segment = fused([self])
         assert self._replay_segment is not None
         return self._replay_segment(tensors)
 
+    @override
     def train(self, mode: bool = True) -> ReplayBlock:
         self.training = mode
         self._replay_instance.set_mode(mode)
         return self
 
+    @override
     def _apply(self, *args: Any, **kwargs: Any) -> Any:
         self._replay_segment = None  # it is bound to a device
         return super()._apply(*args, **kwargs)  # type: ignore[no-untyped-call]
@@ -288,20 +292,25 @@ class _Subset(MutableMapping[str, Any]):
     def __init__(self, table: Any) -> None:
         self._table, self.shown = table, dict[str, None]()
 
+    @override
     def __getitem__(self, key: str) -> Any:
         if key not in self.shown:
             raise KeyError(key)
         return self._table[key]
 
+    @override
     def __setitem__(self, key: str, value: Any) -> None:
         self._table[key], self.shown[key] = value, None
 
+    @override
     def __delitem__(self, key: str) -> None:
         del self.shown[key]
 
+    @override
     def __iter__(self) -> Iterator[str]:
         return (key for key in self.shown if key in self._table)
 
+    @override
     def __len__(self) -> int:
         return sum(1 for _ in self)
 

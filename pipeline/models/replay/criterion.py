@@ -28,7 +28,7 @@ class WeightedMean:
         self._means = ("loss", *metrics)
         self.names, self.uneven = (*self._means, WEIGHT, "samples"), uneven
         shown = " ".join(f"{name} {{{name}:.4f}}" for name in self._means if name.isidentifier())
-        self.wording = LogFormat(
+        self.log_format = LogFormat(
             f"{{epoch}} TRAIN {shown} lr {{lr:.2e}}, time {{seconds:.4f}}", f"{{epoch}} EVAL  {shown}", "loss={loss:f}"
         )
 

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
+from typing_extensions import override
 
 from pipeline.core.log import get_logger, muted
 from pipeline.core.startup import startup_phase
@@ -79,10 +80,12 @@ class CutModel(LayeredModel):
     in_blocks: Callable[[], CutModel | None]
     with_whole_levels: Callable[[], CutModel | None]
 
+    @override
     def example_inputs(self) -> Tensors:
         return self.recipe.batches.example
 
     @contextmanager
+    @override
     def scratch(self, device: torch.device) -> Iterator[Iterator[nn.Module]]:
         remedy = "give a --partition, so that nothing is measured, or give the model as a list of blocks"
         what = f"{self.name} fails when its blocks are measured one by one"
@@ -93,9 +96,11 @@ class CutModel(LayeredModel):
         """Compare the stages that begin with these blocks with the whole model; see `check_cut`."""
         return check_cut(self.recipe, starts)
 
+    @override
     def repeated_block(self, index: int) -> int | None:
         return self.recipe.plan.repeats.get(index)
 
+    @override
     def why_not_more_blocks(self) -> str:
         plan = self.recipe.plan
         if not plan.joined:

@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 from torch.overrides import TorchFunctionMode
+from typing_extensions import override
 
 from pipeline.models.tensor_access import function_name
 
@@ -21,6 +22,7 @@ class GpuRedirect(TorchFunctionMode):
         super().__init__()
         self._device, self.named = device, set[int]()
 
+    @override
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if "device" in kwargs:

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
+from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.tensor_access import (
@@ -42,6 +43,7 @@ class Released(Tensor):
     _own_class: type[Tensor]
 
     @classmethod
+    @override
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs, name = kwargs or {}, function_name(function)
         if name.startswith("_foreach_") and len(args[0]) > 1:
@@ -49,17 +51,21 @@ class Released(Tensor):
         with torch._C.DisableTorchFunctionSubclass():
             return _call(function, name, args, kwargs)
 
+    @override
     def __deepcopy__(self, memo: Any) -> Tensor:
         twin = torch.empty(self.shape, dtype=self.dtype, device="meta")
         twin = nn.Parameter(twin, self.requires_grad) if isinstance(self, nn.Parameter) else twin
         return release(twin, self._location)
 
+    @override
     def __reduce_ex__(self, protocol: Any) -> Any:
         raise _no_value(self)
 
+    @override
     def __repr__(self, **_: Any) -> str:  # type: ignore[override]
         return f"<{self._location}>"
 
+    @override
     def __format__(self, specification: str) -> str:
         if specification:
             raise _no_value(self)

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
 from torch.utils.weak import WeakIdKeyDictionary
+from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.boundary import Tensors, from_host_data, to_host_data
@@ -162,6 +163,7 @@ class Run(TorchFunctionMode):
 
     # --- interception
 
+    @override
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs, name = kwargs or {}, function_name(function)
         if self._inside or name in METADATA or (name in GRAD_FLAGS and isinstance(args[0], nn.Parameter)):
@@ -343,6 +345,7 @@ class _ReadOnly(TorchFunctionMode):
         super().__init__()
         self._missing = missing
 
+    @override
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = function_name(function)
         reads = name not in METADATA and name not in GRAD_FLAGS and any(map(self._missing, tensors_in((args, kwargs))))

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
+from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.boundary import Tensors
@@ -110,6 +111,7 @@ class Tracer(Run):
                 for tensor in tensors_in(self._watch.values[name]):
                     self.last_read.update({self._origins[tensor][0]: END} if tensor in self._origins else {})
 
+    @override
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs, name = kwargs or {}, function_name(function)
         tensors = tensors_in((args, kwargs))
@@ -177,11 +179,13 @@ class Tracer(Run):
             return int(self._derived[tensor])
         return int(self._storages.get(_storage(tensor), self._previous))
 
+    @override
     def _position_of(self, unit: Unit) -> int:
         position = self.order.setdefault(unit.path, len(self.order))
         self.calls[unit.path].add(max(position, self._position))
         return position
 
+    @override
     def _advance(self, position: int, arguments: Sequence[Any]) -> None:
         if len(self.order) == 1:  # looking at all state at every unit would take quadratic time
             self.temporary |= {
@@ -190,6 +194,7 @@ class Tracer(Run):
         self.temporary |= self._outside.changes()
         super()._advance(position, arguments)
 
+    @override
     def _compute(self, unit: Unit, call: Callable[[], Any]) -> tuple[Any, list[Any], list[Any]]:
         def call_and_watch() -> Any:
             before = _attribute_tensors(unit.module)
@@ -207,6 +212,7 @@ class Tracer(Run):
         self.temporary |= self._outside.changes()
         return found
 
+    @override
     def _read(self, tensors: Sequence[Tensor], name: str) -> None:
         self._check_escaped(tensors)
         unit = self._shell.interceptor.units.get(name) if self._inside else None
@@ -235,6 +241,7 @@ class Tracer(Run):
         if not had_graph and tensor.grad_fn is not None and not tensor._version:  # a custom Function returned it
             self._forbid(origin.position, _CUSTOM)
 
+    @override
     def _track(self, tensor: Tensor, origin: Origin, *, real: bool = True) -> None:
         super()._track(tensor, origin)
         self._origins[tensor] = origin, tensor.grad_fn is not None
@@ -245,6 +252,7 @@ class Tracer(Run):
         if since < self._position:
             self.spans.add(Span(since, self._position, reason))
 
+    @override
     def _finish(self, result: Any) -> tuple[Tensor, ...]:
         names = tuple(loss_and_metrics(result)[1])
         self._plan.metrics = names if self._trial.model.training or not self._plan.metrics else self._plan.metrics

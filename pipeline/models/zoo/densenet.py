@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 from torchvision.models.resnet import conv1x1, conv3x3
+from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.models.registry import numbers_of
@@ -67,6 +68,7 @@ class DenseLayer(nn.Module):
         self.memory_efficient = memory_efficient
         initialise(self)
 
+    @override
     def forward(self, *features: Tensor) -> Tensors:
         if self.memory_efficient and self.norm1.training and torch.is_grad_enabled():
             squeezed = _RecomputedSqueeze.apply(self, self.norm1.weight, self.norm1.bias, self.conv1.weight, *features)
@@ -88,6 +90,7 @@ class _RecomputedSqueeze(torch.autograd.Function):
     """
 
     @staticmethod
+    @override
     def forward(ctx: Any, layer: DenseLayer, *tensors: Tensor) -> Tensor:
         """`tensors`: the norm's weight and bias, the kernel, and the features."""
         device = tensors[0].device.type
@@ -98,6 +101,7 @@ class _RecomputedSqueeze(torch.autograd.Function):
         return layer.squeeze(*tensors[3:])
 
     @staticmethod
+    @override
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
         needed = ctx.needs_input_grad[1:]
         leaves = [tensor.detach().requires_grad_(need) for tensor, need in zip(ctx.saved_tensors, needed, strict=True)]
@@ -118,6 +122,7 @@ class ConcatSequential(nn.Module):
         for name, layer in layers.items():
             self.add_module(name, layer)
 
+    @override
     def forward(self, *features: Tensor) -> Tensor:
         result = torch.cat(features, 1)
         for layer in self.children():

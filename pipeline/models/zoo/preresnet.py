@@ -15,6 +15,7 @@ from typing import Any
 
 from torch import Tensor, nn
 from torchvision.models.resnet import conv1x1, conv3x3
+from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.registry import numbers_of
@@ -70,6 +71,7 @@ class PreActivated(nn.Module):
         self.shortcut = conv1x1(channels, outputs, stride) if changes else nn.Identity()
         initialise(self)
 
+    @override
     def forward(self, x: Tensor) -> Tensor:
         y: Tensor = self.branch(x) + self.shortcut(x)
         return y

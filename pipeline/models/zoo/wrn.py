@@ -13,6 +13,7 @@ from typing import Any
 
 from torch import Tensor, nn
 from torchvision.models.resnet import conv1x1, conv3x3
+from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.registry import numbers_of
@@ -38,6 +39,7 @@ class WideBlock(nn.Module):
         self.shortcut = conv1x1(channels, outputs, stride) if channels != outputs or stride != 1 else None
         initialise(self)
 
+    @override
     def forward(self, x: Tensor) -> Tensor:
         activated = self.activate(x)
         y: Tensor = self.branch(activated)

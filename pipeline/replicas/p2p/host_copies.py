@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.transport.buffer_pool import BufferPool
 from pipeline.transport.device_wait import DeviceWaiter
@@ -27,6 +28,7 @@ class PinnedPool(BufferPool):
     such a message is about to abort.
     """
 
+    @override
     def take(self, nbytes: int) -> Tensor:
         if nbytes < MIN_PINNED_BYTES:
             return torch.empty(nbytes, dtype=torch.uint8)

@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent import futures
 from functools import partial
 
+from typing_extensions import override
+
 from pipeline.cluster.channel import join_address
 from pipeline.cluster.pending_connections import PendingConnections
 from pipeline.core.device_thread import DeviceThread
@@ -120,6 +122,7 @@ class TcpCommunicator(Communicator):
                 pass  # an unreachable peer is reported when it is first needed
 
     @contextlib.contextmanager
+    @override
     def _rpc_at(self, peer: Peer, address: str) -> Iterator[RpcConnection]:
         with self._lock:
             if self._closed:
@@ -134,6 +137,7 @@ class TcpCommunicator(Communicator):
             self._drop(peer, "state", link)
 
     @contextlib.contextmanager
+    @override
     def _rpc(
         self, peer: Peer, purpose: str, within_s: float | None = None, *, link: OutgoingConnection | None = None
     ) -> Iterator[RpcConnection]:
@@ -162,6 +166,7 @@ class TcpCommunicator(Communicator):
 
     # outgoing connections
 
+    @override
     def send(self, peer: Peer, header: Header, *payload: frames.View | bytes) -> None:
         own = self._mailbox.generation
         try:
@@ -181,6 +186,7 @@ class TcpCommunicator(Communicator):
             self._drop(peer, "parts", link)
             self._mailbox.cut(peer, link.generation, own)
 
+    @override
     def send_all(self, header: Header, payloads: Mapping[Peer, Sequence[frames.View | bytes]]) -> None:
         """With `parallel_sends`, send large frames from a thread per peer, so that a slow link delays no other peer."""
         large = [peer for peer, payload in payloads.items() if sum(map(len, payload)) >= MIN_PARALLEL_BYTES]
@@ -204,6 +210,7 @@ class TcpCommunicator(Communicator):
         for send in sends.values():
             send.result()
 
+    @override
     def is_disconnected(self, peer: int) -> bool:
         with self._lock:
             link = self._links.get((peer, "parts"))
@@ -229,6 +236,7 @@ class TcpCommunicator(Communicator):
                 del self._links[peer, purpose]
         link.end()
 
+    @override
     def _count(self, sent: SentBytes) -> None:
         with self._lock:
             self.sent = self.sent.plus(sent)

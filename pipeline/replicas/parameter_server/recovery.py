@@ -77,9 +77,9 @@ def fill(number: int, slices: Sequence[Slice], comm_context: CommContext) -> boo
 def _copy_slice(slice: Slice, number: int, comm_context: CommContext) -> bool:
     """Copy one slice from a live server to this one. Returns False if the servers have fenced this pipeline."""
     context, source = comm_context.replica_context, comm_context.ring.live_copies(slice.server)[0]
-    life = context.generations.get(context.pipeline, 0)
+    generation = context.generations.get(context.pipeline, 0)
     generation_table = torch.tensor([*context.generations.items()], dtype=torch.int64)
-    heading = torch.tensor(SliceHeading(context.stage, slice.start, life, 0))
+    heading = torch.tensor(SliceHeading(context.stage, slice.start, generation, 0))
     (snapshot,) = comm_context.communicator.ask([(server(source), (heading,))], "copy")
     if snapshot is None:
         return False

@@ -9,7 +9,7 @@
     copy, fill    export and import a whole shard, to restore a lost server
 
 The client is `pipeline.sync.parameter_server.client`. No request waits for another pipeline. A pipeline's writes are
-numbered within each of its generations (`life`), so a retried write is applied once, and writes of an older generation
+numbered within each of its generations, so a retried write is applied once, and writes of an older generation
 are refused. Servers that replicate a shard do not talk to each other: clients send all of them the same writes, in
 order.
 """
@@ -74,23 +74,23 @@ class Shard:
         self._unused: dict[Peer, frozenset[int]] = {}  # offsets of the parameters without a gradient in each offer
         self._means: dict[int, tuple[Tensor, frozenset[int]]] = {}  # by round, with what all members left unused
 
-    def is_outdated(self, peer: Peer, life: int) -> bool:
+    def is_outdated(self, peer: Peer, generation: int) -> bool:
         """Record the pipeline's generation, and return whether a newer one is known."""
-        self._generations[peer] = max(life, self._generations.get(peer, 0))
-        return life < self._generations[peer]
+        self._generations[peer] = max(generation, self._generations.get(peer, 0))
+        return generation < self._generations[peer]
 
     def is_new(self, peer: Peer, heading: SliceHeading) -> bool:
         """Record a write in the ledger, and return False if it was applied before."""
-        made = self.made.get((peer, heading.life), LedgerEntry())
+        made = self.made.get((peer, heading.generation), LedgerEntry())
         if heading.number <= made.last:
             return False
-        self.made[peer, heading.life] = LedgerEntry(heading.number, made.changes + 1)
+        self.made[peer, heading.generation] = LedgerEntry(heading.number, made.changes + 1)
         return True
 
     def record_generations(self, generations: Tensor) -> None:
         """Record the pipelines' generations, given as (pipeline, generation) rows."""
-        for pipeline, life in generations.view(-1, 2).tolist():
-            self.is_outdated(pipeline, life)
+        for pipeline, generation in generations.view(-1, 2).tolist():
+            self.is_outdated(pipeline, generation)
 
     def pull(self, peer: Peer) -> Payload:
         """Return the weights, and record that this pipeline has pulled them."""
@@ -120,7 +120,10 @@ class Shard:
 
     def restore(self, ledger: Tensor, generations: Tensor) -> None:
         """Import a ledger and generations, and record that all pipelines have the current weights."""
-        self.made = {(pipeline, life): LedgerEntry(last, changes) for pipeline, life, last, changes in ledger.tolist()}
+        self.made = {
+            (pipeline, generation): LedgerEntry(last, changes)
+            for pipeline, generation, last, changes in ledger.tolist()
+        }
         self.record_generations(generations)
         for pipeline in self._generations:
             self.pull(pipeline)
@@ -177,9 +180,9 @@ class Shard:
     def note(self, peer: Peer, heading: SliceHeading, numbers: Tensor) -> Payload:
         """Record this pipeline's segment and wave, which other pipelines read through `waves`."""
         # otherwise it is a delayed, obsolete message
-        if heading.number >= self.made.get((peer, heading.life), LedgerEntry()).last:
+        if heading.number >= self.made.get((peer, heading.generation), LedgerEntry()).last:
             segment, wave = numbers.tolist()
-            self._waves[peer] = (heading.life, segment, wave)
+            self._waves[peer] = (heading.generation, segment, wave)
         return ()
 
     def waves(self, peer: Peer, heading: SliceHeading) -> Payload:
@@ -251,7 +254,7 @@ class ShardStore:
         if shard is None:
             raise LookupError(f"the weights of stage {heading.stage} are not here (any more)")
         with shard.lock:
-            if shard.is_outdated(peer, heading.life):
+            if shard.is_outdated(peer, heading.generation):
                 return None
             answer = STREAMS[stream](shard, peer, heading, *payload[1:])
             answer = answer if heading.answered else ()
@@ -284,7 +287,7 @@ class ShardStore:
             before = self.shards.get(place)
             if before is not None:
                 with before.lock:
-                    if before.is_outdated(peer, heading.life):
+                    if before.is_outdated(peer, heading.generation):
                         return None
             self.shards[place] = filled
         return ()

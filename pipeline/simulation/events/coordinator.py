@@ -13,6 +13,8 @@ from functools import partial
 from math import inf
 from typing import Any
 
+from typing_extensions import override
+
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.coordination.rpc.codec import Message
@@ -133,13 +135,16 @@ class ReplaceableCoordinator(VirtualCoordinator):
             self.engine.now, self._storage, self._make_scheduler, recover=recover, snapshot_every=SNAPSHOT_EVERY
         )
 
+    @override
     def hear(self, name: bytes, payload: Payload) -> None:
         self._when_running(partial(super().hear, name, payload))
 
+    @override
     def lost(self, pipeline: int, reason: str, incarnation: int) -> None:
         self._notices.append((pipeline, reason, incarnation))
         self._when_running(partial(super().lost, pipeline, reason, incarnation))
 
+    @override
     def _tick(self, due: float) -> None:
         self._when_running(partial(super()._tick, due))
 
@@ -263,6 +268,7 @@ class VirtualClient(ClientApi):
         welcome: Welcome = future.result()
         return welcome
 
+    @override
     def ask(self, request: Message) -> Future[Any]:
         future = self._engine.future()
         self._futures[self._session.ask(request)] = (future, type(request), self._engine.now)
@@ -273,11 +279,13 @@ class VirtualClient(ClientApi):
         """Return whether a request of this type is unanswered."""
         return any(asked is kind for _, asked, _ in self._futures.values())
 
+    @override
     def done(self, k: int) -> None:
         self._session.done(k)
 
-    def told(self) -> list[Any]:
-        return self._session.told()
+    @override
+    def received_values(self) -> list[Any]:
+        return self._session.received_values()
 
     def bye(self) -> None:
         self.ask(Bye()).exception()

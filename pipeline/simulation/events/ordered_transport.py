@@ -12,6 +12,8 @@ from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any
 
+from typing_extensions import override
+
 from pipeline.core.peers import Group
 from pipeline.replicas.mixers import FlatWeights, Mixer
 from pipeline.replicas.sync_driver import CommContext, Groups
@@ -31,12 +33,14 @@ class OrderedPipeEnd(PipeEnd):
         self._offer = (False, False)  # (sends, receives) of its current exchange
         self._in_round = False
 
+    @override
     def send(self, to: int, channel: str, microbatch: int, tensors: Tensors) -> None:
         if channel in HOST_CHANNELS:
             super().send(to, channel, microbatch, tensors)
         else:
             self._queued[to].append((channel, microbatch, tensors))
 
+    @override
     def exchange(self, peer: int, *, sends: bool, receives: bool) -> None:
         if self._in_round:
             raise RuntimeError(f"worker {self._worker} launches a pipeline transfer during a round of its replicas")
@@ -62,6 +66,7 @@ class OrderedPipeEnd(PipeEnd):
             for end in (self, to):
                 end._complete_at = max(end._complete_at, self._pipe.free_at[edge])
 
+    @override
     def recv(self, source: int, channel: str, microbatch: int) -> Tensors:
         if channel not in HOST_CHANNELS:
             if not self._launched[source, channel]:
@@ -69,10 +74,12 @@ class OrderedPipeEnd(PipeEnd):
             self._launched[source, channel] -= 1
         return super().recv(source, channel, microbatch)
 
+    @override
     def settle(self) -> None:
         while self._complete_at > self._pipe.engine.now:
             self._pipe.engine.busy_until(self._complete_at)
 
+    @override
     def flush(self) -> None:
         self.settle()
 
@@ -116,6 +123,7 @@ class CheckedMixer(Mixer):
         )
         self._transport = transport
 
+    @override
     def mix(self) -> None:
         super().mix()
         self._transport.end_round()

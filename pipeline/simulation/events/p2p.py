@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Peer, peer_name
 from pipeline.errors import GroupBroken, PeerLost
@@ -109,6 +110,7 @@ class VirtualCommunicator(Communicator):
 
     # --- out
 
+    @override
     def send(self, peer: Peer, header: Header, *payload: frames.View | bytes) -> None:
         address = self._peers.get(peer)
         if address is None or self._mailbox.is_gone(peer):
@@ -122,16 +124,19 @@ class VirtualCommunicator(Communicator):
         if there is not None:
             there.receive_frame(self.address, header, data)
 
+    @override
     def is_disconnected(self, peer: Peer) -> bool:
         return self._peers.get(peer) not in (None, *self._links.listeners)
 
     @contextmanager
+    @override
     def _rpc(self, peer: Peer, purpose: str, within_s: float | None = None) -> Iterator[RpcConnection]:
         if self._mailbox.is_gone(peer) or peer not in self._peers:
             raise GroupBroken(peer)
         yield VirtualRpcConnection(self, peer, self._peers[peer], within_s)
 
     @contextmanager
+    @override
     def _rpc_at(self, peer: Peer, address: str) -> Iterator[RpcConnection]:
         yield VirtualRpcConnection(self, peer, address)
 

@@ -10,10 +10,10 @@ from typing import Any, TypeVar
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.trace import Recorder
 from pipeline.placement import Place
+from pipeline.report.recording import Recording, write_recording
 from pipeline.report.summary import RankReport
 from pipeline.simulation.events.job import JobRun
 from pipeline.simulation.events.spec import VirtualJob
-from pipeline.timelines.recording import Recording, write_recording
 
 AnyRun = TypeVar("AnyRun", bound=JobRun)
 ACTIONS = 100_000  # actions kept per worker

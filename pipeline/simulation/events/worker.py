@@ -250,7 +250,7 @@ class VirtualWorker:
             reducer=self._make_reducer() if "gradients" in sync.acts_on else NoReducer(),
             mixer=self.mixer,
             probe=ConsensusProbe(
-                self.client.gather, self.numbers.read, every=0, stages=job.stages, tell=lambda *_: None
+                self.client.gather, self.numbers.read, every=0, stages=job.stages, report=lambda *_: None
             ),
             begin=lambda: begin_anew(
                 sync, self.numbers.read()[: self.numbers.count], self.numbers.parts, comm_context.replica_context
@@ -262,13 +262,13 @@ class VirtualWorker:
             now=engine.time,
             pause=engine.sleep,
         )
-        shape = job.shape(
+        spec = job.shape(
             replicas=job.pipelines if "gradients" in sync.acts_on else 1,
             mixing=sync.every if "parameters" in sync.acts_on else 0,
             first_come=sync.partners == "partial" or mixes_on_device(job.replica_transport, sync),
             paced=sync.bounds_staleness,
         )
-        self._make_executor(shape)
+        self._make_executor(spec)
 
     def _make_sync(self) -> BaseSynchroniser:
         return self.job.sync()
@@ -327,13 +327,13 @@ class VirtualWorker:
             now=self.run.engine.time,
         )
 
-    def _make_executor(self, shape: PipelineSpec) -> None:
-        self.shape = shape
+    def _make_executor(self, spec: PipelineSpec) -> None:
+        self.spec = spec
         self.executor = self.executor_class(
             self.numbers,  # type: ignore[arg-type]
             self.transport,
             position=self.place.stage,
-            shape=shape,
+            spec=spec,
             hooks=Hooks(inputs=lambda microbatch: (), targets=lambda microbatch: ((), None), updated=self._updated),
             reducer=self.replicas.reducer,
             mixer=self.mixer,
@@ -343,8 +343,8 @@ class VirtualWorker:
 
     def _timed(self, handlers: Handlers) -> Handlers:
         clock = VirtualClock(self.run.engine)
-        pace = {Op.FORWARD: self.job.forward_s, Op.BACKWARD: self.job.backward_s}
-        device = EmulatedDevice(pace, clock)
+        durations = {Op.FORWARD: self.job.forward_s, Op.BACKWARD: self.job.backward_s}
+        device = EmulatedDevice(durations, clock)
         straggler = Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=device)
         handlers = {**handlers, Op.UPDATE: partial(self._update_with_faults, handlers[Op.UPDATE])}
         return self.run.watched(self.place, slowed(device.wrap(handlers), straggler))
@@ -378,11 +378,11 @@ class VirtualWorker:
     def train_segment(self, work: BatchAssignment) -> None:
         self.position = f"in segment {self.replicas.segment}"
         self.work, self.counted = work, work.first
-        self.executor.run(self._program(self.shape.for_segment(work.first, mixed=self.mixer.step), work))
+        self.executor.run(self._program(self.spec.for_segment(work.first, mixed=self.mixer.step), work))
         self.position = f"at the end of segment {self.replicas.segment}"
 
-    def _program(self, shape: PipelineSpec, feed: Iterable[int]) -> Program:
-        return program(schedule_of(self.job.schedule), shape, self.place.stage, feed)
+    def _program(self, spec: PipelineSpec, feed: Iterable[int]) -> Program:
+        return program(schedule_of(self.job.schedule), spec, self.place.stage, feed)
 
     def _updated(self, microbatch: int) -> None:
         self.replicas.after_update(self.work, microbatch)

@@ -21,6 +21,7 @@ from random import Random
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.coordination.state.wave_clock import WaveClock
 from pipeline.core.actions import Action, Op
@@ -109,14 +110,17 @@ class _Sum(ParameterServerClient):
         super().__init__()
         self.x = torch.zeros(pipelines, dtype=torch.float64)
 
+    @override
     def start(self, x: Tensor) -> CommGenerator[Tensor]:
         return self.x.clone()
         yield
 
+    @override
     def read(self, like: Tensor) -> CommGenerator[Tensor]:
         return self.x.clone()
         yield
 
+    @override
     def add(
         self, delta: Tensor, *, factor: float, unit: float = 1.0, reply: bool = True, update: int = 0
     ) -> CommGenerator[Tensor]:

@@ -344,10 +344,10 @@ def _server_violations(run: JobRun, worker: VirtualWorker) -> Iterator[str]:
         for number in ring.live_copies(each.server):
             store = run.servers.alive.get(worker.elastic_group.live_servers[server(number)])
             if store is not None:  # otherwise it was killed after the last request
-                ledger, life = store.shards[worker.place.stage, each.start].made, worker.client.generation
-                made = {ledger.get((whose, life), LedgerEntry()).changes}
-                if (whose, life) not in ledger:  # it may have been lost after its last change
-                    made.add(ledger.get((whose, life - 1), LedgerEntry()).changes)
+                ledger, generation = store.shards[worker.place.stage, each.start].made, worker.client.generation
+                made = {ledger.get((whose, generation), LedgerEntry()).changes}
+                if (whose, generation) not in ledger:  # it may have been lost after its last change
+                    made.add(ledger.get((whose, generation - 1), LedgerEntry()).changes)
                 if changes not in made:
                     yield f"server {number} made {max(made)} changes for {worker.machine.name}, not {changes}"
 

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any, Protocol
 
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.data.epochs import Segments
 from pipeline.data.sampler import TrainSampler
@@ -109,12 +110,15 @@ class AllReduceReplicas(StaticReplicas):
         stage: Any = SimpleNamespace(chunks=(), homes=dict)  # it has no buffers
         super().__init__(collectives, stage, plan, segments, late=frozenset())
 
+    @override
     def _make_reducer(self, late: frozenset[str]) -> Reducer:
         return self._given
 
+    @override
     def share_buffers(self) -> None:
         return None
 
+    @override
     def final_sync(self) -> None:
         return None
 
@@ -124,9 +128,11 @@ class AllReduceWorker(TimedWorker):
 
     run: AllReduceSimulation
 
+    @override
     def _connect(self) -> None:
         return None
 
+    @override
     def live(self) -> None:
         job, run, alone = self.job, self.run, self.job.pipelines == 1
         plan = TrainSampler(
@@ -147,9 +153,11 @@ class AllReduceWorker(TimedWorker):
         self.position = self.ended = "finished"
         run.ended()
 
+    @override
     def _reduced_bytes(self) -> float:
         return ring_bytes(self.job.weight_bytes[self.place.stage], self.job.pipelines)
 
     @property
+    @override
     def waited_s(self) -> float:
         return self.reducer.waited_s

@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from typing_extensions import override
+
 from pipeline.core.actions import Op
 from pipeline.models.profile_file import SharedCores
 from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
@@ -53,7 +55,7 @@ class TimedJob(VirtualJob):
     batch_shares: tuple[float, ...] = ()
     vectors: int = 1
     server_hosts: tuple[str, ...] = ()
-    pace: Callable[[str, str], LinkSpeed] = lambda source, to: AT_ONCE
+    speed_between: Callable[[str, str], LinkSpeed] = lambda source, to: AT_ONCE
     recompute: bool = False
     cores: Mapping[str, SharedCores] = field(default_factory=dict)
     fixed: bool = False
@@ -61,5 +63,6 @@ class TimedJob(VirtualJob):
     alike: bool = False
     timeout_s: float = NO_TIMEOUT_S
 
+    @override
     def shape(self, **more: Any) -> PipelineSpec:
         return super().shape(ties=tuple(self.link_bytes), **more)

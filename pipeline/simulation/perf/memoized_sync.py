@@ -27,11 +27,11 @@ class CollectiveKey(NamedTuple):
 class MemoizedSynchroniser:
     """Wraps a synchroniser in a job whose weights never change, so that only its communication matters.
 
-    `said` is shared by all workers: round -> the number of replies after which its generator ends.
+    `memo` is shared by all workers: round -> the number of replies after which its generator ends.
     """
 
-    def __init__(self, sync: BaseSynchroniser, stage: int, said: MutableMapping[CollectiveKey, int]) -> None:
-        self._sync, self._stage, self._said = sync, stage, said
+    def __init__(self, sync: BaseSynchroniser, stage: int, memo: MutableMapping[CollectiveKey, int]) -> None:
+        self._sync, self._stage, self._memo = sync, stage, memo
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sync, name)
@@ -54,13 +54,13 @@ class MemoizedSynchroniser:
                 identical = identical and _is_collective(request, group)
                 reply = yield request
                 replies += 1
-                if identical and self._said.get(key) == replies:
+                if identical and self._memo.get(key) == replies:
                     generator.close()
                     return x
                 request = generator.send(reply)
         except StopIteration as end:
             if identical:
-                self._said[key] = replies
+                self._memo[key] = replies
             result: Tensor = end.value
             return result
 

@@ -43,8 +43,8 @@ class HostLinks:
         way: (from, to, bytes) -> a cached function that calls `due` for such a message.
     """
 
-    def __init__(self, engine: Engine, pace: Callable[[str, str], LinkSpeed]) -> None:
-        self._engine, self._pace = engine, cache(pace)
+    def __init__(self, engine: Engine, speed_between: Callable[[str, str], LinkSpeed]) -> None:
+        self._engine, self._speed_between = engine, cache(speed_between)
         self.way = cache(self._way)
         self._free_at: dict[tuple[str, str], float] = {}
         self.sent = defaultdict[tuple[str, str], float](int)
@@ -52,7 +52,7 @@ class HostLinks:
     def due(self, source: str, to: str, nbytes: float) -> float:
         """Return the arrival time of `nbytes` sent now."""
         link, now = (source, to), self._engine.now
-        latency_s, rate = self._pace(source, to)
+        latency_s, rate = self._speed_between(source, to)
         self.sent[link] += nbytes
         if source == to or nbytes < SMALL_BYTES:
             return now + latency_s + nbytes / rate

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Peer
 from pipeline.errors import GroupBroken
@@ -40,9 +41,9 @@ class Collectives:
         name: Hashable,
         members: Collection[int],
         due: Callable[[Sequence[str]], float],
-        said: Any = None,
+        memo: Any = None,
     ) -> Mapping[Peer, Any]:
-        """Wait for all members of the collective `name`, and return each one's `said`.
+        """Wait for all members of the collective `name`, and return each one's `memo`.
 
         `due` computes the completion time from the members' hosts.
 
@@ -56,7 +57,7 @@ class Collectives:
                 raise GroupBroken(self._broken[key])
             meeting = self._open[key] = (self._engine.future(), {}, members)
         known, values, _ = meeting
-        values[me.pipeline] = said
+        values[me.pipeline] = memo
         if len(values) == len(members):
             del self._open[key]
             hosts = self._hosts[me.stage]
@@ -77,7 +78,7 @@ class Collectives:
 class _Exchange:
     """One numbered exchange: the payloads sent, their arrival times by host, and who waits for how many."""
 
-    said: dict[Peer, Mapping[Peer, Payload]] = field(default_factory=dict)
+    memo: dict[Peer, Mapping[Peer, Payload]] = field(default_factory=dict)
     due: dict[Peer, Mapping[str, float]] = field(default_factory=dict)
     missing: dict[Peer, int] = field(default_factory=dict)
     waiting: dict[Peer, Future[None]] = field(default_factory=dict)
@@ -103,9 +104,9 @@ class Exchanges:
         to = Counter[str]()
         for peer, size in nbytes.items():
             to[hosts[peer]] += size  # type: ignore[assignment]  # a share of some bytes
-        exchange.said[mine] = payloads
+        exchange.memo[mine] = payloads
         exchange.due[mine] = {host: self._due(me.host, host, size) for host, size in to.items()}
-        exchange.missing[mine] = sum(peer not in exchange.said for peer in payloads)
+        exchange.missing[mine] = sum(peer not in exchange.memo for peer in payloads)
         self._notify(exchange, payloads)
         if exchange.missing[mine]:
             exchange.waiting[mine] = self._engine.future()
@@ -114,9 +115,9 @@ class Exchanges:
         if due > self._engine.now:
             self._engine.sleep(due - self._engine.now)
         exchange.over += 1
-        if exchange.over == len(exchange.said):  # later arrivals have other neighbours
+        if exchange.over == len(exchange.memo):  # later arrivals have other neighbours
             del self._open[key]
-        return {peer: exchange.said[peer][mine] for peer in payloads}
+        return {peer: exchange.memo[peer][mine] for peer in payloads}
 
     def _notify(self, exchange: _Exchange, peers: Mapping[Peer, Payload]) -> None:
         """Count this replica's arrival for each waiting peer."""
@@ -130,17 +131,20 @@ class Exchanges:
 class Others(Mapping[Peer, Payload]):
     """A view of all payloads but one, which saves a copy per replica."""
 
-    def __init__(self, but: Peer, said: Mapping[Peer, Payload]) -> None:
-        self._but, self._said = but, said
+    def __init__(self, but: Peer, memo: Mapping[Peer, Payload]) -> None:
+        self._but, self._memo = but, memo
 
+    @override
     def __getitem__(self, peer: Peer) -> Payload:
-        return self._said[peer]
+        return self._memo[peer]
 
+    @override
     def __iter__(self) -> Iterator[Peer]:
-        return (peer for peer in self._said if peer != self._but)
+        return (peer for peer in self._memo if peer != self._but)
 
+    @override
     def __len__(self) -> int:
-        return len(self._said) - 1
+        return len(self._memo) - 1
 
 
 class TimedNetwork(Protocol):
@@ -163,6 +167,7 @@ class TimedAveragingCommunicator(VirtualCommunicator):
         super().__init__(run.links, machine, place.pipeline, machine.name, timeout_s=NO_TIMEOUT_S)
         self._run, self._place, self._bytes_scale = run, place, run.bytes_scale(place.stage)
 
+    @override
     def average(
         self,
         x: Tensor,
@@ -182,11 +187,13 @@ class TimedAveragingCommunicator(VirtualCommunicator):
 class TimedCommunicator(TimedAveragingCommunicator):
     """A communicator for jobs without losses, where exchanges are single events too."""
 
+    @override
     def set_peers(self, peers: Mapping[int, str], generations: Mapping[int, int], own_generation: int) -> None:
         """Set the live peers. Called once, since no replica is lost."""
         self._mailbox.update(peers.keys(), generations, own_generation)
         self._peers = peers
 
+    @override
     def exchange(
         self,
         payloads: Mapping[Peer, Payload],

@@ -10,12 +10,26 @@ Programs, synchronisers, the coordinator and the parameter servers are the real 
 
 from __future__ import annotations
 
+from concurrent.futures import Future
 from functools import partial
+from typing import Any
+
+from typing_extensions import override
 
 from pipeline.coordination.groups.scheduler import GroupScheduler
+from pipeline.coordination.rpc.errors import error_of
+from pipeline.coordination.rpc.messages import GroupFormed, JoinGroup, name_of
+from pipeline.coordination.rpc.serializer import Payload, Reply
+from pipeline.coordination.state.reply_cache import Outgoing
+from pipeline.core.peers import Group
 from pipeline.placement import Place
 from pipeline.schedules.pipeline_spec import PipelineSpec
-from pipeline.simulation.events.coordinator import PassThroughSerializer, VirtualClient
+from pipeline.simulation.events.coordinator import (
+    PassThroughSerializer,
+    VirtualClient,
+    VirtualConnection,
+    VirtualCoordinator,
+)
 from pipeline.simulation.events.engine import Machine
 from pipeline.simulation.events.job import JobRun
 from pipeline.simulation.events.p2p import VirtualCommunicator, VirtualNetwork
@@ -24,7 +38,6 @@ from pipeline.simulation.events.spec import Fault
 from pipeline.simulation.events.transport import Pipe
 from pipeline.simulation.events.worker import VirtualWorker, Watched
 from pipeline.simulation.perf.allreduce import AllReduceWorker, TimedAllReduce
-from pipeline.simulation.perf.coordinator import TimedClient, TimedCoordinator
 from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.memoized_sync import CollectiveKey
 from pipeline.simulation.perf.network import HostLinks
@@ -33,6 +46,85 @@ from pipeline.simulation.perf.program_cache import CachedProgram
 from pipeline.simulation.perf.transport import TimedPipe
 from pipeline.simulation.perf.worker import ConstantWeights, TimedWorker
 from pipeline.sync.decentralized.base import Gossip
+
+READY = name_of(JoinGroup)
+
+
+# The coordinator of a timed job. Connections have a constant latency, so simultaneous messages are one event.
+#
+# requests of one instant ── delay ──► the state machine, one by one ── delay ──► all their replies
+
+
+class TimedConnection(VirtualConnection):
+    """A connection that posts to the coordinator's batch of the current instant."""
+
+    _coordinator: TimedCoordinator
+
+    @override
+    def send(self, payload: Payload) -> None:
+        self._coordinator.post(self.name, payload)
+
+
+class TimedClient(VirtualClient):
+    """The client of a job without losses. Group requests, made at every update, bypass the session for speed."""
+
+    def __init__(self, *given: Any, **more: Any) -> None:
+        super().__init__(*given, **more)
+        self._groups: dict[int, Future[Group]] = {}
+
+    @override
+    def ready(self, step: int, scope: str = "") -> Future[Group]:
+        header = self._session.once(READY)
+        future = self._groups[header.number] = self._engine.future()
+        self.line.send((header, JoinGroup(step, scope)))
+        return future
+
+    @override
+    def take(self, payload: Payload) -> None:
+        future = self._groups.pop(payload.number, None) if isinstance(payload, Reply) else None
+        if future is None:
+            super().take(payload)
+        elif isinstance(payload.reply, GroupFormed):
+            future.set_result(self._session.group_of(payload.reply))
+        else:
+            future.set_exception(error_of(JoinGroup(0, ""), payload.reply))
+
+
+class TimedCoordinator(VirtualCoordinator):
+    """The real state machine and timer, with batched delivery; `delay_s` must be constant."""
+
+    def __init__(self, *given: Any) -> None:
+        super().__init__(*given)
+        self._in_flight: dict[float, Outgoing] = {}  # requests by arrival time
+
+    @override
+    def _make_line(self, client: VirtualClient) -> VirtualConnection:
+        return TimedConnection(self, client)
+
+    def post(self, name: bytes, payload: Payload) -> None:
+        """Queue a message that a worker sends now."""
+        due = self.engine.now + self.delay_s()
+        if due not in self._in_flight:
+            self._in_flight[due] = []
+            self.engine.at(due, self._handle_batch)
+        self._in_flight[due].append((name, payload))
+
+    def _handle_batch(self) -> None:
+        handle, now, outgoing = self.state_machine.handle, self.engine.now, Outgoing()
+        for name, payload in self._in_flight.pop(now):
+            outgoing += handle(name, payload, now)
+        self._send(outgoing)
+
+    @override
+    def _bring(self, outgoing: Outgoing) -> None:
+        if outgoing:
+            self.engine.at(self.engine.now + self.delay_s(), partial(self._deliver_batch, outgoing))
+
+    def _deliver_batch(self, outgoing: Outgoing) -> None:
+        for name, payload in outgoing:
+            client = self._lines[name].client
+            if client.machine.alive:
+                client.take(payload)
 
 
 class TimedRun(JobRun):
@@ -50,16 +142,17 @@ class TimedRun(JobRun):
         self.gossips = isinstance(sync, Gossip)  # in gossip, only some replicas may have all others as neighbours
         # shared by workers with the same program
         self.programs: dict[tuple[int, int, PipelineSpec], CachedProgram] = {}
-        self.said: dict[CollectiveKey, int] = {}  # see `MemoizedSynchroniser`
+        self.memo: dict[CollectiveKey, int] = {}  # see `MemoizedSynchroniser`
         if job.hetero.leaving:
             self.client_class = VirtualClient
         super().__init__(job, GroupScheduler, watched)
         disturbed = job.hetero.leaving or sync.timing != "blocking" or sync.uses_servers or sync.serves
         self.engine.allows_run_ahead = not disturbed  # safe only if nothing can affect a worker while it computes
 
+    @override
     def _make_links(self) -> VirtualNetwork:
         job = self.job
-        self.network = HostLinks(self.engine, job.pace)
+        self.network = HostLinks(self.engine, job.speed_between)
         self.meetings = Collectives(self.engine, job.hosts)
         self.exchanges = Exchanges(self.engine, job.hosts, self.network.due)
         self.sums = (
@@ -68,6 +161,7 @@ class TimedRun(JobRun):
         self._at = {machine_of(number): (host, 0.0) for number, host in enumerate(job.server_hosts)}
         return VirtualNetwork(self.engine, self._transfer_s)
 
+    @override
     def run(self, until: float = float("inf")) -> TimedRun:
         super().run(until)
         return self
@@ -91,13 +185,16 @@ class TimedRun(JobRun):
         (host, one), (other, another) = self._at[source], self._at[to]
         return self.network.due(host, other, nbytes * max(one, another)) - self.engine.now
 
+    @override
     def _delay_s(self) -> float:
         return self.job.delay_s
 
+    @override
     def _make_pipe(self, pipeline: int) -> Pipe:
         row = [Place(pipeline, stage, hosts[pipeline]) for stage, hosts in enumerate(self.job.hosts)]
         return TimedPipe(self.job, self.network, row, self.engine)
 
+    @override
     def _make_worker(self, pipeline: int, stage: int, pipe: Pipe, incarnation: int) -> VirtualWorker:
         kind = AllReduceWorker if self.job.fixed else TimedWorker
         made = kind(self, Place(pipeline, stage, self.job.hosts[stage][pipeline]), pipe, incarnation)
@@ -106,22 +203,26 @@ class TimedRun(JobRun):
             made.inherit_timings(earlier)
         return made
 
+    @override
     def make_communicator(self, machine: Machine, place: Place) -> VirtualCommunicator:
         self._at[machine.name] = (place.host, self.bytes_scale(place.stage))
         return (TimedAveragingCommunicator if self.job.hetero.leaving else TimedCommunicator)(self, machine, place)
 
+    @override
     def _start(self, pipeline: int, incarnation: int) -> None:
         super()._start(pipeline, incarnation)
         place, hetero = Place(pipeline, 0, self.job.hosts[0][pipeline]), self.job.hetero
-        life, next_life = hetero.life(place, incarnation), hetero.life(place, incarnation + 1)
-        if life is not None and next_life is not None:
-            end = Fault(self.engine.now + life.stays_s, "killed", pipeline, 0, next_life.away_s)
+        lifetime, next_lifetime = hetero.lifetime(place, incarnation), hetero.lifetime(place, incarnation + 1)
+        if lifetime is not None and next_lifetime is not None:
+            end = Fault(self.engine.now + lifetime.stays_s, "killed", pipeline, 0, next_lifetime.away_s)
             self.engine.at(end.at, partial(self._inject, end))
 
+    @override
     def _kill(self, pipeline: int, seconds: float) -> None:
         super()._kill(pipeline, seconds)
         self.meetings.leave(pipeline)
 
+    @override
     def ended(self) -> None:
         if self.job.hetero.leaving:
             super().ended()

@@ -6,6 +6,8 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from typing_extensions import override
+
 from pipeline.core.actions import Action
 from pipeline.placement import Place
 from pipeline.simulation.events.engine import Engine, VirtualTask, current_task
@@ -59,9 +61,11 @@ class TimedPipe(Pipe):
         self._limited_until = defaultdict[tuple[int, int], float](float)
         self._edges: dict[Edge, TimedEdge] = {}
 
+    @override
     def put(self, edge: Edge, message: Message) -> None:
         self.edge(edge).put(message=message)
 
+    @override
     def take(self, edge: Edge) -> Message:
         return self.edge(edge).take()
 
@@ -83,12 +87,12 @@ class TimedPipe(Pipe):
         return max(due(), self._limited_until[ends])
 
     def _bytes_on(self, source: int, to: int, channel: str) -> int:
-        kind, lap = channel[0], int(channel[1:] or 0)
+        kind, chunk = channel[0], int(channel[1:] or 0)
         if kind in SMALL_MESSAGES:
             return SMALL_MESSAGES[kind]
         if kind in "TW":
             return self._job.link_bytes[(source, to) if kind == "W" else (to, source)]
         # a boundary has the number of the stage after it
-        behind = lap * self._job.stages + (to if kind == "A" else source)
+        behind = chunk * self._job.stages + (to if kind == "A" else source)
         remote = self._job.remote_activation_bytes if self._row[source].host != self._row[to].host else ()
         return (remote or self._job.activation_bytes)[behind - 1]

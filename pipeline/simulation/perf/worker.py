@@ -20,6 +20,7 @@ from typing import Protocol, cast
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.actions import BACKWARD_SHARES, Action, Handlers, Op
 from pipeline.core.peers import Peer
@@ -92,22 +93,28 @@ class ConstantWeights(FakeWeights):
         self.weights = SimpleNamespace(slots=(), gradients=[])
         self.in_flight = []
 
+    @override
     def read_into(self, x: Tensor) -> None:
         """Do nothing: the earlier copy is still valid."""
 
+    @override
     def write(self, x: Tensor) -> None:
         return None
 
+    @override
     def add(self, delta: Tensor) -> None:
         return None
 
+    @override
     def update(self, rate: float) -> None:
         return None
 
+    @override
     def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
         """Return arbitrary gradients."""
         return self.read()[: self.count]
 
+    @override
     def parameters(self, flat: Tensor) -> dict[str, Tensor]:
         return {}
 
@@ -146,6 +153,7 @@ class TimeOnlyStats(MixStats):
 class TimedExecutor(Executor):
     """An executor without wall-clock timing, flight recorder or posted receives."""
 
+    @override
     def _run(self, program: Program, handlers: Handlers) -> None:
         update, updated = Op.UPDATE, self.hooks.updated
         assert updated is not None
@@ -160,7 +168,7 @@ class TimedSimulation(Simulation, Protocol):
     """The further parts of a timed simulation (`run.TimedRun`) that its workers use."""
 
     programs: dict[tuple[int, int, PipelineSpec], CachedProgram]
-    said: dict[CollectiveKey, int]
+    memo: dict[CollectiveKey, int]
 
     def begin(self) -> None: ...
 
@@ -190,18 +198,21 @@ class TimedWorker(VirtualWorker):
         self.began, self.stopped, self.first, self.last = earlier.began, earlier.stopped, earlier.first, earlier.last
         self.busy_s, self.batches, self.waited_before_s = earlier.busy_s, earlier.batches, earlier.waited_s
 
+    @override
     def _make_numbers(self) -> FakeWeights:
         return ConstantWeights(self.job.vectors)
 
+    @override
     def _connect(self) -> None:
         super()._connect()
         self.elastic_group.stats = TimeOnlyStats()
 
+    @override
     def _make_sync(self) -> BaseSynchroniser:
         sync = super()._make_sync()
         if not self.job.alike:
             return sync
-        return cast(BaseSynchroniser, MemoizedSynchroniser(sync, self.place.stage, self.run.said))
+        return cast(BaseSynchroniser, MemoizedSynchroniser(sync, self.place.stage, self.run.memo))
 
     def now(self) -> float:
         return self._engine.now
@@ -216,6 +227,7 @@ class TimedWorker(VirtualWorker):
         self.last = engine.now
         self.busy_s += self.last - began
 
+    @override
     def _timed(self, handlers: Handlers) -> Handlers:
         timed = handlers | {op: self._in_time(handlers[op]) for op in handlers if op not in LOCAL_OPS}
         timed |= {Op.LOAD: lambda action: None} | self._computing(handlers) | self._messages()
@@ -234,7 +246,7 @@ class TimedWorker(VirtualWorker):
 
     def _computing(self, handlers: Handlers) -> Handlers:
         """Return the handlers of the operations that take time."""
-        seconds, held = self._seconds(), self.shape.stages_of(self.place.stage)
+        seconds, held = self._seconds(), self.spec.stages_of(self.place.stage)
         found = {
             op: _by_stage({name: self._lasting(seconds[op][stage]) for name, stage in held.items()}) for op in SLOWED
         }
@@ -249,7 +261,7 @@ class TimedWorker(VirtualWorker):
     def _messages(self) -> Handlers:
         """Return the handlers that send and receive activations and their gradients."""
         me, found = self.place.stage, defaultdict[Op, dict[int | None, Act]](dict)
-        for name, buffers in make_buffers(me, self.shape).items():
+        for name, buffers in make_buffers(me, self.spec).items():
             for op, (other, channel, _) in buffers.routes.items():
                 edge = self.pipe.edge((me, other, channel) if op.traits.sends else (other, me, channel))
                 found[op][name] = edge.put if op.traits.sends else edge.take
@@ -260,13 +272,13 @@ class TimedWorker(VirtualWorker):
         job, worker = self.job, self.place.stage
         stages = job.seconds_by_worker.get((self.place.pipeline, worker), job.seconds.get(self.place.host, ()))
         found = {op: [_durations(stage, op) for stage in stages] for op in SLOWED}
-        for again in recomputed_stages(schedule_of(job.schedule), self.shape, worker) if job.recompute else ():
+        for again in recomputed_stages(schedule_of(job.schedule), self.spec, worker) if job.recompute else ():
             for op in (Op.BACKWARD, Op.BACKWARD_INPUTS):
                 found[op][again] = map(add, _durations(stages[again], Op.FORWARD), found[op][again])
         if job.batch_shares:
             share = job.batch_shares[self.place.pipeline]
             found = {op: [(share * each for each in stage) for stage in seconds] for op, seconds in found.items()}
-        updates = [stages[held].get(Op.UPDATE, 0.0) for held in self.shape.stages_of(worker).values()]
+        updates = [stages[held].get(Op.UPDATE, 0.0) for held in self.spec.stages_of(worker).values()]
         cores = job.cores.get(self.place.host)
         if cores is not None:
             found = {op: [self._jittered(each, cores.spread) for each in seconds] for op, seconds in found.items()}
@@ -275,32 +287,36 @@ class TimedWorker(VirtualWorker):
 
     def _jittered(self, seconds: Iterator[float], spread: float) -> Iterator[float]:
         """Add jitter to durations; the forwards and backwards of one batch get the same factor."""
-        for pace in jitter_factors(spread, self.job.seed, self.place.pipeline, self.place.stage):
+        for factor in jitter_factors(spread, self.job.seed, self.place.pipeline, self.place.stage):
             for each in islice(seconds, self.job.microbatches):
-                yield each * pace
+                yield each * factor
 
     def _reduced_bytes(self) -> float:
         """Return the bytes that this worker sends in the all-reduce of one update."""
         return 0.0
 
-    def _program(self, shape: PipelineSpec, feed: Iterable[int]) -> Program:
+    @override
+    def _program(self, spec: PipelineSpec, feed: Iterable[int]) -> Program:
         programs, first = self.run.programs, self.work.first * self.job.microbatches
-        key = (self.place.stage, first, shape)
+        key = (self.place.stage, first, spec)
         if key not in programs:
-            programs[key] = CachedProgram(partial(super()._program, shape), first)
+            programs[key] = CachedProgram(partial(super()._program, spec), first)
         return programs[key].play(feed, ahead=look_ahead_for(self.job.stages))
 
+    @override
     def train_segment(self, work: BatchAssignment) -> None:
         self.began = self.began or self._engine.now
         self.run.begin()
         super().train_segment(work)
         self._engine.catch_up()
 
+    @override
     def _updated(self, microbatch: int) -> None:
         self.replicas.after_update(self.work, microbatch)
         made = microbatch // self.job.microbatches + 1
         self.batches, self.counted = self.batches + made - self.counted, made
 
+    @override
     def on_sync_point(self, segment: int) -> None:
         self.stopped = self._engine.now
         self.replicas.size_and_index()

@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 ParamGroups = Iterable[Tensor] | Iterable[dict[str, Any]]
 OptimizerFactory = Callable[[ParamGroups], torch.optim.Optimizer]
@@ -16,6 +17,7 @@ class ForeachOptimizer(torch.optim.Optimizer):
     """Updates all parameters that have a gradient, one group at a time; state tensors start at zero."""
 
     @torch.no_grad()
+    @override
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         """Make one update."""
         for group in self.param_groups:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 import torch
+from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.stage.optim.base import OptimizerFactory
@@ -25,6 +26,7 @@ from pipeline.stage.optim.mxnet import Adagrad, SignMomentum
 class Sgd(torch.optim.SGD):
     """torch's SGD, with a fix: its fused step fails if one parameter gets its first gradient later than another."""
 
+    @override
     def step(self, closure: Any = None) -> Any:
         for group in self.param_groups:
             if group["fused"] and group["momentum"]:

@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 
 class GradientStash(torch.optim.Optimizer):
@@ -21,6 +22,7 @@ class GradientStash(torch.optim.Optimizer):
         self.unused: set[tuple[torch.dtype, int]] = set()
 
     @torch.no_grad()
+    @override
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         self.unused = set()
         for group in self.param_groups:

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.stage.optim.base import ForeachOptimizer
 from pipeline.stage.optim.lars import l2_norms
@@ -30,6 +31,7 @@ class Lamb(ForeachOptimizer):
     ) -> None:
         super().__init__(params, {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay})
 
+    @override
     def _update_group(self, weights: list[Tensor], gradients: list[Tensor], group: dict[str, Any]) -> None:
         updates = self._directions(weights, gradients, group)
         torch._foreach_mul_(updates, _ratios(weights, updates, group["weight_decay"]))

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.stage.optim.base import ForeachOptimizer
 
@@ -49,6 +50,7 @@ class Lars(ForeachOptimizer):
         super().__init__(params, {"lr": lr, "momentum": momentum, "weight_decay": weight_decay})
         self._rates = rates
 
+    @override
     def _update_group(self, weights: list[Tensor], gradients: list[Tensor], group: dict[str, Any]) -> None:
         rates = self._rates(weights, gradients, group["weight_decay"])
         updates = torch._foreach_add(gradients, weights, alpha=group["weight_decay"])

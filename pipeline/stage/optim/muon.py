@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from typing_extensions import override
 
 from pipeline.stage.optim.unwrapped_step import build_optimizer
 
@@ -47,6 +48,7 @@ class MuonWithAdamW(Optimizer):
         self._adamw = build_optimizer(partial(torch.optim.AdamW, betas=betas, eps=eps, fused=fused), [{"params": []}])
 
     @torch.no_grad()
+    @override
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         """Make one update."""
         for group in self.param_groups:

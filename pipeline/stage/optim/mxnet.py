@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.stage.optim.base import ForeachOptimizer
 
@@ -22,6 +23,7 @@ class Adagrad(ForeachOptimizer):
     def __init__(self, params: Any, *, lr: float, eps: float = 1e-7, weight_decay: float = 0.0) -> None:
         super().__init__(params, {"lr": lr, "eps": eps, "weight_decay": weight_decay})
 
+    @override
     def _update_group(self, weights: list[Tensor], gradients: list[Tensor], group: dict[str, Any]) -> None:
         squares = self._state_tensors(weights, SQUARES)
         torch._foreach_addcmul_(squares, gradients, gradients)
@@ -38,6 +40,7 @@ class SignMomentum(ForeachOptimizer):
     def __init__(self, params: Any, *, lr: float, momentum: float = 0.9, weight_decay: float = 0.0) -> None:
         super().__init__(params, {"lr": lr, "momentum": momentum, "weight_decay": weight_decay})
 
+    @override
     def _update_group(self, weights: list[Tensor], gradients: list[Tensor], group: dict[str, Any]) -> None:
         updates = torch._foreach_add(gradients, weights, alpha=group["weight_decay"])
         if group["momentum"]:

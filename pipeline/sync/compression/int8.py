@@ -12,6 +12,7 @@ from itertools import repeat
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression.ops.bit_packing import filled
@@ -45,6 +46,7 @@ class Int8(StatelessCompressor):
 class UnbiasedInt8(RandomCompressor, Int8):
     """Rounds stochastically, so that E[C(x)] = x."""
 
+    @override
     def encode(self, x: Tensor, memory: Payload) -> tuple[Payload, Payload]:
         random_bits, after = noise(memory[0], x)
         return _encode(x, random_bits), (after,)

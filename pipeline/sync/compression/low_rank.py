@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.sync.comm_ops import Payload
@@ -30,6 +31,7 @@ class LowRank(StatelessCompressor):
         if not (self.rank >= 1 and float(self.rank).is_integer()):
             raise UserError(f"--compressor low-rank:{self.rank:g}: expected a whole number of columns, 1 or more")
 
+    @override
     def init(self, x: Tensor, seed: int = 0) -> Payload:
         rows = len(x) if x.dim() > 1 else 0
         columns, r = x.numel() // max(1, rows), int(self.rank)

@@ -22,6 +22,7 @@ from typing import Any, ClassVar, Literal
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Group, Peer
 from pipeline.core.stateless_rng import draw
@@ -166,6 +167,7 @@ class Gossip(BaseSynchroniser, ABC):
     def know(self, known: Mapping[str, Tensor]) -> None:
         """Load what `known` returned; compressors are seeded anew."""
 
+    @override
     def describe(self, stages: int, pipelines: int) -> str:
         if pipelines == 1:
             return ""
@@ -181,13 +183,16 @@ class Gossip(BaseSynchroniser, ABC):
         """Gossip only at the steps of this schedule."""
         self._local, self.every = steps, steps.every
 
+    @override
     def scope(self, step: int) -> str | None:
         return "" if self._local.after(step) else None
 
+    @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._count, self._parts = x.numel(), parts
         self._pipeline = self._pipeline if context is None else context.pipeline
 
+    @override
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         if len(group.members) == 1:
@@ -207,6 +212,7 @@ class Gossip(BaseSynchroniser, ABC):
             return x
         return torch.cat(parts) if rest.numel() else parts[0]
 
+    @override
     def final_average(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         needs_restart = x.new_tensor([self._shrunk or not self._whole])
         mean = yield from average(group, torch.cat([x, needs_restart]))
@@ -216,6 +222,7 @@ class Gossip(BaseSynchroniser, ABC):
         return mean[:-1]
 
     @property
+    @override
     def per_replica_keys(self) -> frozenset[str]:
         return self.state_keys
 
@@ -223,19 +230,23 @@ class Gossip(BaseSynchroniser, ABC):
     def _has_state(self) -> bool:
         return self._whole and (self._named is not None or self._resumed > 0)
 
+    @override
     def state(self) -> dict[str, Tensor]:
         return dict(self.known()) if self._has_state else {}
 
+    @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         if self.state_keys <= tensors.keys():
             self.know({name: tensors[name].clone() for name in self.state_keys})
 
+    @override
     def values(self) -> Mapping[str, Any]:
         if not self._has_state:
             return {}
         replicas = len(self._named[0]) if self._named is not None else self._resumed
         return {"pipeline": self._pipeline, "replicas": replicas, "steps": self._steps, **self.numbers()}
 
+    @override
     def load_values(self, values: Mapping[str, Any]) -> None:
         """Load the values if they are this pipeline's own; another replica's state forces a restart."""
         own = bool(values) and values["pipeline"] == self._pipeline

@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import NamedTopology, Topology
@@ -50,19 +51,23 @@ class Choco(EstimatingGossip):
         self._auto_tune = stepsize == "auto"
         self._stepsize = default_stepsize(compressor) if stepsize in (None, "auto") else float(stepsize)
 
+    @override
     def describe(self, stages: int, pipelines: int) -> str:
         text = super().describe(stages, pipelines)
         stepsize = "to be found" if self._auto_tune else f"{self._stepsize:g}"
         return f"{text}, consensus step size {stepsize}" if text else ""
 
+    @override
     def numbers(self) -> Mapping[str, Any]:
         return {"stepsize": self._stepsize}
 
+    @override
     def load_values(self, values: Mapping[str, Any]) -> None:
         super().load_values(values)
         if self._auto_tune:
             self._stepsize = values.get("stepsize", self._stepsize)
 
+    @override
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             self._copies = NeighbourEstimates(self._compressor, self._parts)

@@ -20,6 +20,7 @@ from typing import ClassVar
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology
@@ -41,12 +42,15 @@ class D2(Gossip):
         super().__init__(topology)
         self._correction: Tensor  # c_i, (weights,)
 
+    @override
     def known(self) -> Mapping[str, Tensor]:
         return {CORRECTION: self._correction}
 
+    @override
     def know(self, known: Mapping[str, Tensor]) -> None:
         self._correction = known[CORRECTION]
 
+    @override
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             self._correction = torch.zeros_like(x)

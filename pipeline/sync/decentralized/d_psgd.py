@@ -13,6 +13,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.topologies.matrices import is_uniform
 from pipeline.sync.comm_ops import CommGenerator, average
@@ -25,6 +26,7 @@ class DPsgd(Gossip):
 
     paper: ClassVar[str] = "D-PSGD"
 
+    @override
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         return average(near.group, x) if is_uniform(near.matrix) else near.mixed(x)
 

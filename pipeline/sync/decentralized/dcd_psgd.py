@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.sync.comm_ops import CommGenerator
@@ -27,6 +28,7 @@ class DcdPsgd(EstimatingGossip):
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced", "symmetric", "static"})
     paper: ClassVar[str] = "DCD-PSGD"
 
+    @override
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             self._copies = NeighbourEstimates(self._compressor, self._parts)

@@ -15,6 +15,7 @@ from math import sqrt
 from typing import ClassVar
 
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology
@@ -48,17 +49,21 @@ class DeepSqueeze(Gossip):
         self._error: Tensor | None = None  # e_i, until the codec exists
         self.state_keys = frozenset({ERROR}) if is_biased(compressor) else frozenset()
 
+    @override
     def describe(self, stages: int, pipelines: int) -> str:
         text = super().describe(stages, pipelines)
         return f"{text}, consensus step size {self._stepsize:g}" if text else ""
 
+    @override
     def known(self) -> Mapping[str, Tensor]:
         error = self._error if self._codec is None else self._codec.error()
         return {} if error is None else {ERROR: error}
 
+    @override
     def know(self, known: Mapping[str, Tensor]) -> None:
         self._codec, self._error = None, known.get(ERROR)
 
+    @override
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             self.know({})

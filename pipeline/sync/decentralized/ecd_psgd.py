@@ -17,6 +17,7 @@ from typing import ClassVar
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.topologies.matrices import Trait
 from pipeline.core.topologies.topology import Topology
@@ -46,12 +47,15 @@ class EcdPsgd(Gossip):
         self._before: Tensor  # x_i(t), (weights,)
         self._heard: Tensor  # sum_j w_ij y_j
 
+    @override
     def known(self) -> Mapping[str, Tensor]:
         return {BEFORE: self._before, HEARD: self._heard}
 
+    @override
     def know(self, known: Mapping[str, Tensor]) -> None:
         self._codec, self._before, self._heard = None, known[BEFORE], known[HEARD]
 
+    @override
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             x = x.clone()

@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from typing import ClassVar
 
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.core.topologies.matrices import Trait
@@ -70,32 +71,39 @@ class Motef(Gossip):
         self._m: Tensor | None = None  # (weights,), as v
         self._v: Tensor
 
+    @override
     def describe(self, stages: int, pipelines: int) -> str:
         text = super().describe(stages, pipelines)
         more = f", --momentum {self._afterwards:g} on top: 0 is the paper's" if self._afterwards else ""
         return f"{text}, consensus step size {self._stepsize:g}{more}" if text else ""
 
+    @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         super().begin(x, parts, context)
         self._m = None
 
+    @override
     def known(self) -> Mapping[str, Tensor]:
         return {COMMON: self._v, **self._x_estimates.known(), **self._v_estimates.known(V_SUFFIX)}
 
+    @override
     def know(self, known: Mapping[str, Tensor]) -> None:
         self._v = known[COMMON]
         self._x_estimates, self._v_estimates = (
             NeighbourEstimates.as_known(known, self._compressor, self._parts, of) for of in ("", V_SUFFIX)
         )
 
+    @override
     def state(self) -> dict[str, Tensor]:
         return {} if self._m is None else {GRADIENT: self._m, **super().state()}
 
+    @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         super().load_state(tensors)
         m = tensors.get(GRADIENT)
         self._m = None if m is None else m.clone()
 
+    @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         before = self._m
         m = self._m = self._lambda * gradient if before is None else before.lerp(gradient, self._lambda)
@@ -108,6 +116,7 @@ class Motef(Gossip):
         return self._v.clone()
         yield
 
+    @override
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         assert self._m is not None, "combine() comes before mix()"
         if near.first:

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Peer
 from pipeline.core.topologies.topology import Topology
@@ -93,9 +94,11 @@ class EstimatingGossip(Gossip):
         self._compressor = compressor
         self._copies = NeighbourEstimates(compressor)
 
+    @override
     def known(self) -> Mapping[str, Tensor]:
         return self._copies.known()
 
+    @override
     def know(self, known: Mapping[str, Tensor]) -> None:
         self._copies = NeighbourEstimates.as_known(known, self._compressor, self._parts)
 

@@ -19,6 +19,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Peer
 from pipeline.core.topologies.matrices import Trait
@@ -50,6 +51,7 @@ class RelaySum(Gossip):
         self._received: Sequence[Mapping[Peer, Relayed]] = ()  # last messages, per tree
         self._sums: Sequence[Tensor] = ()  # between `load_state` and `load_values`
 
+    @override
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         trees = [replace(near, matrix=matrix) for matrix in self._matrices]
         before = [{} for _ in trees] if near.first else self._received
@@ -65,6 +67,7 @@ class RelaySum(Gossip):
         self._received = received
         return torch.cat(parts)
 
+    @override
     def state(self) -> dict[str, Tensor]:
         return {f"{RELAYED}-{number}": sums for number, sums in enumerate(self._vectors())} if self._has_state else {}
 
@@ -77,14 +80,17 @@ class RelaySum(Gossip):
             for number in range(most)
         ]
 
+    @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         self._sums = [tensors[f"{RELAYED}-{number}"].clone() for number in range(len(tensors))]
 
+    @override
     def numbers(self) -> Mapping[str, Any]:
         return {
             "behind": [[(peer, received[peer].replicas) for peer in sorted(received)] for received in self._received]
         }
 
+    @override
     def load_values(self, values: Mapping[str, Any]) -> None:
         super().load_values(values)
         behind = values.get("behind", ())

@@ -27,6 +27,7 @@ from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.core.topologies.matrices import Trait
@@ -62,13 +63,16 @@ class Sgp(Gossip):
         self._w = 1.0
         self._z: Tensor | None = None  # (weights,), after the last round; None: w is 1 and x is z
 
+    @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         super().begin(x, parts, context)
         self._weights, self._count = self._count, None  # the rest of x is pushed and de-biased too
 
+    @override
     def notes(self) -> Mapping[str, float]:
         return {"push_weight": self._w}
 
+    @override
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             self._restart()
@@ -91,20 +95,25 @@ class Sgp(Gossip):
         x[: self._weights].add_(z[: self._weights] - self._z, alpha=1 - self._w)
         return x
 
+    @override
     def final_average(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         """Return sum_i x_i / sum_i w_i."""
         means = yield from super().final_average(torch.cat([self._pushed(x), x.new_tensor([self._w])]), group)
         return means[:-1] / means[-1]
 
+    @override
     def known(self) -> Mapping[str, Tensor]:
         return {} if self._z is None else {PUSHED: self._z}
 
+    @override
     def know(self, known: Mapping[str, Tensor]) -> None:
         self._z = known[PUSHED]
 
+    @override
     def numbers(self) -> Mapping[str, Any]:
         return {"push_weight": self._w}
 
+    @override
     def load_values(self, values: Mapping[str, Any]) -> None:
         super().load_values(values)
         if self._resumed:

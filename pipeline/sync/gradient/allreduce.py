@@ -11,6 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, average
@@ -21,6 +22,7 @@ from pipeline.sync.protocol import GradientSynchroniser
 class AllReduce(GradientSynchroniser):
     """Averages the gradients of all replicas."""
 
+    @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         return average(group, gradient)

@@ -23,6 +23,7 @@ from dataclasses import replace
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
@@ -72,16 +73,20 @@ class Dgc(GradientSynchroniser):
         self._vectors: Mapping[str, Tensor] = {}  # (weights,) each; a missing one is 0
 
     @property
+    @override
     def state_keys(self) -> frozenset[str]:
         return frozenset({MOMENTUM, COLLECTED, LAST})
 
     @property
+    @override
     def per_replica_keys(self) -> frozenset[str]:
         return frozenset({MOMENTUM, COLLECTED})
 
+    @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._parts, self._codec, self._vectors = parts, None, {}
 
+    @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         g = gradient.to(torch.promote_types(gradient.dtype, torch.float32))
@@ -125,9 +130,11 @@ class Dgc(GradientSynchroniser):
         parts = self._parts or (Part("x", v.shape, 0),)
         return PerParameterCodec(replace(self._sparsifier, part=part), v, buckets(parts), seed=seed, named=parts)
 
+    @override
     def state(self) -> dict[str, Tensor]:
         return dict(self._vectors)
 
+    @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         self._vectors = {name: tensors[name].clone() for name in self.state_keys if name in tensors}
 

@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
@@ -53,6 +54,7 @@ class Ef21(GradientSynchroniser):
         self._codec: PerParameterCodec  # holds h_i
         self._mean: Tensor  # of all h_i, (weights,)
 
+    @override
     def describe(self, stages: int, pipelines: int) -> str:
         return (
             f"--momentum {self._optimizer_momentum:g} on top of EF21's own: 0 is the paper's"
@@ -60,9 +62,11 @@ class Ef21(GradientSynchroniser):
             else ""
         )
 
+    @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._parts, self._v, self._membership = parts, None, None
 
+    @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         v = self._v = gradient.clone() if self._v is None else self._v.lerp(gradient, self._alpha)
@@ -88,6 +92,7 @@ class Ef21(GradientSynchroniser):
             return v.clone()
         return self._mean.clone()
 
+    @override
     def final_average(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         # Replicas without a batch for the last update cannot tell that the others restarted without them.
         self._membership = None
@@ -99,9 +104,11 @@ class Ef21(GradientSynchroniser):
             h.copy_(part_view(v, part))
         return codec
 
+    @override
     def state(self) -> dict[str, Tensor]:
         return {} if self._v is None else {GRADIENT: self._v}
 
+    @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         v = tensors.get(GRADIENT)
         self._v, self._membership = None if v is None else v.clone(), None

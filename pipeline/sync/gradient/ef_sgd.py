@@ -23,6 +23,7 @@ from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
@@ -58,16 +59,20 @@ class EfSgd(GradientSynchroniser):
         self._error: Tensor | None = None  # e_i, (weights,), until the codec exists; None: 0
 
     @property
+    @override
     def state_keys(self) -> frozenset[str]:
         return frozenset({ERROR} if is_biased(self._compressor) else ()) | ({MOMENTUM} if self._momentum else set())
 
     @property
+    @override
     def per_replica_keys(self) -> frozenset[str]:
         return self.state_keys
 
+    @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._parts, self._codec, self._error, self._u = parts, None, None, None
 
+    @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         gradient = self._with_momentum(gradient)
@@ -100,10 +105,12 @@ class EfSgd(GradientSynchroniser):
         parts = self._parts or (Part("x", g.shape, 0),)
         return ErrorFeedbackCodec(self._compressor, g, buckets(parts), error=self._error, seed=seed, named=parts)
 
+    @override
     def state(self) -> dict[str, Tensor]:
         error = self._error if self._codec is None else self._codec.error()
         return {name: tensor for name, tensor in ((ERROR, error), (MOMENTUM, self._u)) if tensor is not None}
 
+    @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         error, u = tensors.get(ERROR), tensors.get(MOMENTUM)
         self._u = None if u is None else u.clone()

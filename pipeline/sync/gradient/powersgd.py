@@ -22,6 +22,7 @@ from math import isfinite
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
@@ -60,12 +61,15 @@ class PowerSgd(GradientSynchroniser):
         self._memory: PowerSgdState | None = None
 
     @property
+    @override
     def state_keys(self) -> frozenset[str]:
         return frozenset({ERROR, START})
 
+    @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._parts, self._loaded, self._memory = parts, {}, None
 
+    @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         memory = self._memory = self._memory or self._initial_state(gradient)
@@ -112,6 +116,7 @@ class PowerSgd(GradientSynchroniser):
         precise = torch.promote_types(g.dtype, torch.float32)
         return PowerSgdState(torch.zeros_like(g, dtype=precise) if error is None else error.to(precise), starts)
 
+    @override
     def state(self) -> dict[str, Tensor]:
         if self._memory is None:
             return dict(self._loaded)
@@ -120,6 +125,7 @@ class PowerSgd(GradientSynchroniser):
             part_view(start, part)[: q.numel()] = q.T.flatten()
         return {ERROR: self._memory.error, START: start}
 
+    @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         self._loaded = {name: tensors[name].clone() for name in self.state_keys if name in tensors}
         self._memory = None

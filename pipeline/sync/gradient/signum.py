@@ -20,6 +20,7 @@ from operator import ge, gt
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.config.optimizer import OptimizerConfig
 from pipeline.core.peers import Group
@@ -53,13 +54,16 @@ class Signum(GradientSynchroniser):
         self._m: Tensor | None = None  # (weights,); None: 0
 
     @property
+    @override
     def state_keys(self) -> frozenset[str]:
         return frozenset({MOMENTUM})
 
     @property
+    @override
     def per_replica_keys(self) -> frozenset[str]:
         return self.state_keys
 
+    @override
     def describe(self, stages: int, pipelines: int) -> str:
         text = f"votes with a momentum of {self._beta:g}, and every weight moves by the learning rate"
         if self._optimizer_momentum:
@@ -67,9 +71,11 @@ class Signum(GradientSynchroniser):
             text += f", {1 / (1 - momentum):.3g} times as far with --momentum {momentum:g}: give 0"
         return text
 
+    @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._parts, self._m = parts, None
 
+    @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         m = self._m = self._next_momentum(gradient)
@@ -90,9 +96,11 @@ class Signum(GradientSynchroniser):
         before = torch.zeros_like(gradient) if self._m is None else self._m.to(gradient)
         return before.lerp_(gradient, 1 - self._beta)
 
+    @override
     def state(self) -> dict[str, Tensor]:
         return {} if self._m is None else {MOMENTUM: self._m}
 
+    @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         m = tensors.get(MOMENTUM)
         self._m = None if m is None else m.clone()

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
@@ -47,6 +48,7 @@ class AdPsgd(BaseSynchroniser):
     timing: Timing = "background"
     serves: frozenset[str] = frozenset({SWAP})
 
+    @override
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         return unless_broken(self._swap(x, step), x)
 
@@ -58,6 +60,7 @@ class AdPsgd(BaseSynchroniser):
         theirs = yield from swap(passive[draw(self.seed, stage, pipeline, step) % len(passive)], x)
         return x if theirs is None else x + correction(x, theirs)
 
+    @override
     def answer(self, x: Tensor, payload: Payload, stream: str) -> tuple[Payload, Tensor]:
         """Serve a swap on the passive side: reply with x, and move half-way to the peer's weights."""
         return (x,), correction(x, payload[0])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, average, unless_broken
@@ -12,6 +13,7 @@ from pipeline.sync.protocol import BaseSynchroniser
 class GroupMean(BaseSynchroniser):
     """Averages the weights over the group; if a member is lost, the others keep their own."""
 
+    @override
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the groups of an average"
         return unless_broken(average(group, x), x)

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from math import gcd
 
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
@@ -71,16 +72,20 @@ class LocalSgd(BaseSynchroniser):
         self.every = plan.every
 
     @property
+    @override
     def state_keys(self) -> frozenset[str]:
         return frozenset() if self._outer is None else self._outer.state_keys
 
+    @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         if self._outer is not None:
             self._outer.begin(x)
 
+    @override
     def scope(self, step: int) -> str | None:
         return {"": None, "host": "host"}.get(self._plan.after(step), "")
 
+    @override
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the groups of an average"
         event = self._plan.after(step)
@@ -97,9 +102,11 @@ class LocalSgd(BaseSynchroniser):
         self._outer.restart(mean)
         return mean
 
+    @override
     def state(self) -> dict[str, Tensor]:
         return {} if self._outer is None else self._outer.state()
 
+    @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         if self._outer is not None:
             self._outer.load_state(tensors)

@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
@@ -37,6 +38,7 @@ class SignWithoutFeedback(ScaledSign):
     """The scaled sign, declared unbiased so that no error feedback is applied."""
 
     @property
+    @override
     def biased(self) -> bool:
         return False
 
@@ -55,15 +57,19 @@ class LocalSign(BaseSynchroniser):
         self._error: Tensor | None = None  # e_i, (weights,), until the codec exists; None: 0
 
     @property
+    @override
     def state_keys(self) -> frozenset[str]:
         return frozenset({ANCHOR, ERROR} if is_biased(self._sign) else {ANCHOR})
 
+    @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._parts, self._anchor, self._codec, self._error = parts, x.clone(), None, None
 
+    @override
     def scope(self, step: int) -> str | None:
         return "" if self._steps.after(step) else None
 
+    @override
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         assert group is not None, "the coordinator forms the group"
         if len(group.members) == 1:
@@ -98,6 +104,7 @@ class LocalSign(BaseSynchroniser):
             codec.add(tuple(payload), total)
         return anchor - total.div_(len(payloads))
 
+    @override
     def final_average(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         mean = yield from average(group, x)
         if self._anchor is not None:
@@ -108,11 +115,13 @@ class LocalSign(BaseSynchroniser):
         parts = self._parts or (Part("x", x.shape, 0),)
         return ErrorFeedbackCodec(self._sign, x, buckets(parts), error=self._error, named=parts)
 
+    @override
     def state(self) -> dict[str, Tensor]:
         error = self._error if self._codec is None else self._codec.error()
         found = {ANCHOR: self._anchor, ERROR: error}
         return {name: tensor for name, tensor in found.items() if tensor is not None}
 
+    @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         anchor, error = tensors.get(ANCHOR), tensors.get(ERROR)
         self._anchor = self._anchor if anchor is None else anchor.clone()

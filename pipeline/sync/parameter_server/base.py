@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, average
@@ -27,16 +28,20 @@ class ParameterServerSynchroniser(BaseSynchroniser):
         self._changes = 0  # server updates for this pipeline since `load_state`
 
     @property
+    @override
     def state_keys(self) -> frozenset[str]:
         return self._served.state_keys
 
     @property
+    @override
     def slices(self) -> Sequence[Slice]:
         return self._served.slices
 
+    @override
     def notes(self) -> Mapping[str, float]:
         return {"changes": self._changes}
 
+    @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         self._count = x.numel()
         self._served.begin(parts)
@@ -54,9 +59,11 @@ class ParameterServerSynchroniser(BaseSynchroniser):
             rest = yield from average(group, rest)
         return (yield from self._served.read(x[: self._count])), rest
 
+    @override
     def state(self) -> dict[str, Tensor]:
         return self._served.state()
 
+    @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         self._begun, self._changes = False, 0
         self._served.load_state(tensors)

@@ -41,14 +41,14 @@ class SliceHeading(NamedTuple):
     """The header of every request: the slice, the sender's generation, and a sequence number for deduplication.
 
     Attributes:
-        life: the generation of the sending pipeline.
+        generation: the generation of the sending pipeline.
         number: counts the requests that change something.
         answered: 0 if another copy of the slice replies, and this server only applies the request.
     """
 
     stage: int
     start: int
-    life: int
+    generation: int
     number: int
     answered: int = 1
 
@@ -113,20 +113,18 @@ def align_to_parameters(slices: Sequence[Slice], parts: Sequence[Part], count: i
     return tuple(found)
 
 
-def fan_out(
-    questions: Sequence[tuple[Peer, Payload]], ring: ServerRing
-) -> tuple[list[tuple[Peer, Payload]], list[int]]:
+def fan_out(requests: Sequence[tuple[Peer, Payload]], ring: ServerRing) -> tuple[list[tuple[Peer, Payload]], list[int]]:
     """Address each request to all copies of its slice; also return the indices of those that get the replies.
 
     Reads go to all copies too: they carry which pipelines were lost, and what this pipeline has seen.
     """
-    requests: list[tuple[Peer, Payload]] = []
+    addressed: list[tuple[Peer, Payload]] = []
     first = []
-    for peer, request in questions:
+    for peer, request in requests:
         answering, *others = ring.live_copies(peer - SERVERS)
-        first.append(len(requests))
-        requests += [(server(answering), request), *((server(other), _without_reply(request)) for other in others)]
-    return requests, first
+        first.append(len(addressed))
+        addressed += [(server(answering), request), *((server(other), _without_reply(request)) for other in others)]
+    return addressed, first
 
 
 def _without_reply(request: Payload) -> Payload:
@@ -192,9 +190,9 @@ class ParameterServerClient:
         generations = (yield from locate()).generations
         known = torch.tensor([number for pair in generations.items() for number in pair], dtype=torch.int64)
         if not self._keys:  # the replies are only weights
-            questions = yield from self._requests(like, lambda each: (known,))
+            requests = yield from self._requests(like, lambda each: (known,))
             self._server_state = {}
-            return (yield from ask_for_vector(questions, "read", like, slice_bytes=self._largest_bytes))
+            return (yield from ask_for_vector(requests, "read", like, slice_bytes=self._largest_bytes))
         weights, *theirs = yield from self._request_all("read", like, lambda each: (known,))
         self._server_state = dict(zip(self._keys, theirs, strict=False))
         return weights
@@ -276,8 +274,8 @@ class ParameterServerClient:
     def mean(self, group: Group, like: Tensor) -> CommGenerator[Tensor]:
         """Return the mean of the members' offers, summed in member order, so bit-identical on all."""
         members = torch.tensor([group.round, *group.members], dtype=torch.int64)
-        questions = yield from self._requests(like, lambda each: (members,))
-        return (yield from ask_for_vector(questions, "mean", like, slice_bytes=self._largest_bytes))
+        requests = yield from self._requests(like, lambda each: (members,))
+        return (yield from ask_for_vector(requests, "mean", like, slice_bytes=self._largest_bytes))
 
     def unused_by_all(self, group: Group, like: Tensor, unused: Sequence[Part]) -> CommGenerator[list[Part]]:
         """Return those of this replica's `unused` parameters that no member of the group used; call it after `mean`."""
@@ -313,11 +311,11 @@ class ParameterServerClient:
             starts = [part.start for part in unused if each.overlaps(part)]
             return (torch.cat((numbers, numbers.new_tensor(starts))) if starts else numbers, *payloads[each])
 
-        questions = yield from self._requests(x, request, slices)
+        requests = yield from self._requests(x, request, slices)
         if reply:
             count = sum(each.stop - each.start for each in slices)
-            return (yield from ask_for_vector(questions, stream, x[:count], slice_bytes=self._largest_bytes))[:count]
-        yield from ask(questions, stream, slice_bytes=self._largest_bytes)
+            return (yield from ask_for_vector(requests, stream, x[:count], slice_bytes=self._largest_bytes))[:count]
+        yield from ask(requests, stream, slice_bytes=self._largest_bytes)
         return x
 
     def _compress(self, x: Tensor, slices: Sequence[Slice], unit: float, seed: int) -> list[Payload]:

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from torch import Tensor, cat
+from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator
@@ -46,6 +47,7 @@ class DistAsync(ParameterServerSynchroniser):
         self.unused: Callable[[], Sequence[Part]] = tuple
         self._pulled: list[Tensor] = []  # weights pulled during the backward, last range first
 
+    @override
     def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> CommGenerator[None]:
         if self._begun:  # otherwise the servers may have no weights yet
             self._pulled.append((yield from self._step(gradient, start, step, learning_rate)))
@@ -54,6 +56,7 @@ class DistAsync(ParameterServerSynchroniser):
         unused = self.unused() if start is None else ()  # parameters pushed early all have gradients
         return self._served.step(gradient, rate, start=start, unit=1 / self._batch_size, update=step, unused=unused)
 
+    @override
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         n, pulled, self._pulled = self._count, self._pulled, []
         yield from self._start(x[:n])
@@ -63,6 +66,7 @@ class DistAsync(ParameterServerSynchroniser):
         self._changes += 1
         return cat([*reversed(pulled), x[n:]])
 
+    @override
     def final_average(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         """Return the servers' weights, and the group's mean of the rest of x."""
         yield from self._start(x[: self._count])  # it may have made no update

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from torch import Tensor
+from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, join
@@ -35,6 +36,7 @@ class DistSync(ParameterServerSynchroniser):
         super().__init__(gradients)
         self._batch_size = batch_size
 
+    @override
     def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> CommGenerator[None]:
         yield from self._offer(gradient, start, step)
 
@@ -46,6 +48,7 @@ class DistSync(ParameterServerSynchroniser):
             yield from self._start(gradient.new_zeros(gradient.shape))
         yield from self._served.offer(gradient, start=start, unit=1 / self._batch_size, update=step, unused=unused)
 
+    @override
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         group_joined = yield from self._offer_and_join(gradient, step)
         return (yield from self._served.mean(group_joined, gradient))

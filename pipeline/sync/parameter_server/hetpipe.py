@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from math import ceil, inf
 
 from torch import Tensor, cat, sub
+from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.sync.comm_ops import CommGenerator, ReplicaContext, locate, read_clock, wave_done
@@ -110,6 +111,7 @@ class HetPipe(ParameterServerSynchroniser):
     def _waves_of(self, stages: int) -> Waves:
         return Waves(stages=stages, length=self._length or stages, staleness=self._staleness)
 
+    @override
     def describe(self, stages: int, pipelines: int) -> str:
         waves = self._waves_of(stages)
         bound = "unbounded" if waves.bound == inf else f"{waves.bound:g}"
@@ -117,6 +119,7 @@ class HetPipe(ParameterServerSynchroniser):
 
     # --- segments
 
+    @override
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         super().begin(x, parts, context)
         if context is not None:
@@ -135,6 +138,7 @@ class HetPipe(ParameterServerSynchroniser):
 
     # --- before forwards
 
+    @override
     def needs_refresh(self, microbatch: int) -> bool:
         if self._first is None:
             self._first = microbatch
@@ -147,6 +151,7 @@ class HetPipe(ParameterServerSynchroniser):
         self._forward_begins()
         return False
 
+    @override
     def refresh(self, x: Tensor, step: int) -> CommGenerator[Tensor]:
         # `_contained_clock` alone is None if the first pull of the segment was cut short by a fence
         if self._base_clock is None or self._clock is None or self._pushed is None or self._contained_clock is None:
@@ -176,12 +181,14 @@ class HetPipe(ParameterServerSynchroniser):
             return cat([weights, x[self._count :]])
         return weights if x.numel() == self._count else cat([weights, x[self._count :]])
 
+    @override
     def adopted(self) -> None:
         self._contained_clock = self._incoming_clock
         if self._renewed:
             self._renewed = False
             self._forward_begins()
 
+    @override
     def notes(self) -> Mapping[str, float]:
         """Add the waves pushed by this stage, and those that its last forward needed and contained."""
         known = super().notes()
@@ -199,11 +206,13 @@ class HetPipe(ParameterServerSynchroniser):
 
     # --- after updates
 
+    @override
     def scope(self, step: int) -> str | None:
         if self._segment_start is None:
             self._segment_start = step - 1
         return None if (step - self._segment_start) % (self._push_every or self.waves.length) else ""
 
+    @override
     def mix(self, x: Tensor, step: int, group: Group | None, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         assert self._segment_start is not None
         if self._base_clock is None or self._clock is None or self._pushed is None:
@@ -294,6 +303,7 @@ class HetPipe(ParameterServerSynchroniser):
 
     # --- sync points
 
+    @override
     def flush(self, x: Tensor, step: int, *, learning_rate: float = 1.0) -> CommGenerator[Tensor]:
         """Push an unfinished wave, and record that this pipeline has no more work, even if it got no batch at all."""
         updates = 0 if self._segment_start is None else step - self._segment_start
@@ -304,6 +314,7 @@ class HetPipe(ParameterServerSynchroniser):
         yield from self._record_wave(x, NO_MORE, segment_start=step - updates)
         return x
 
+    @override
     def final_average(self, x: Tensor, group: Group) -> CommGenerator[Tensor]:
         """Return the servers' weights, and the group's mean of the rest of x."""
         self._pushed, rest = yield from self._settled(x, group)
@@ -312,6 +323,7 @@ class HetPipe(ParameterServerSynchroniser):
 
     # --- state
 
+    @override
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
         """Load the state and restart the segment, since the weights have been replaced."""
         super().load_state(tensors)

@@ -46,7 +46,7 @@ class LRScheduler:
             with_scaled_lr(plan.settings, pipelines=pipelines),
             updates_per_epoch=plan.step_schedule.updates_per_epoch,
             batches_per_epoch=plan.step_schedule.batches_per_epoch,
-            photos=task.photos,
+            imagenet_style=task.imagenet_style,
             length=steps if plan.settings.steps_set_length else None,
         )
         self._state = PlateauState()

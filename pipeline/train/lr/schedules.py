@@ -106,14 +106,14 @@ def make_learning_rate(
     *,
     updates_per_epoch: int,
     batches_per_epoch: int | None = None,
-    photos: bool = False,
+    imagenet_style: bool = False,
     length: int | None = None,
 ) -> LearningRate:
     """Return the run's schedule: linear warm-up, then --lr-schedule; lbsgd has its own warm-up.
 
     Args:
         batches_per_epoch: needed if an epoch's last update has fewer than --accumulate batches.
-        photos: as `Task.photos`.
+        imagenet_style: as `Task.imagenet_style`.
         length: the updates that it spans; by default --epochs, so a run that --max-steps cuts short keeps its curve.
 
     Raises:
@@ -132,7 +132,7 @@ def make_learning_rate(
         milestones = list(default_milestones(length))
     factor = STEP_FACTOR if settings.lr_factor is None else settings.lr_factor
     schedules: dict[str, Callable[[], LearningRate]] = {
-        "reference": lambda: _sdpipe_schedule(settings, updates_per_epoch, photos=photos),
+        "reference": lambda: _sdpipe_schedule(settings, updates_per_epoch, imagenet_style=imagenet_style),
         "constant": lambda: constant(lr),
         "plateau": lambda: constant(lr),  # lowered by `pipeline.train.lr.scheduler`
         "step": lambda: step(lr, milestones=milestones, factor=factor),
@@ -190,10 +190,10 @@ def decay_by_epoch(lr: float, *, factor: float, every: int, updates_per_epoch: i
     return lambda update: lr * factor ** (max(0, update // updates_per_epoch - 1) // every)
 
 
-def _sdpipe_schedule(settings: OptimizerConfig, updates_per_epoch: int, *, photos: bool) -> LearningRate:
+def _sdpipe_schedule(settings: OptimizerConfig, updates_per_epoch: int, *, imagenet_style: bool) -> LearningRate:
     if settings.task == "bert":
         return constant(settings.learning_rate)
-    factor, every = PHOTOS_DECAY if photos else REFERENCE_DECAY
+    factor, every = PHOTOS_DECAY if imagenet_style else REFERENCE_DECAY
     return decay_by_epoch(settings.learning_rate, factor=factor, every=every, updates_per_epoch=updates_per_epoch)
 
 

@@ -80,7 +80,7 @@ class UserLRScheduler(ValuesOnly):
         self._step_schedule, self._means, self._add_up = plan.step_schedule, task.criterion.means, add_up
         self._guard = guard
         self._update = 0  # the update that the groups' rates are for
-        self._steps, self._pace = 0, Pace()  # of the scheduler
+        self._steps, self._progress = 0, Pace()  # of the scheduler
         self._rates: dict[int, float] = {}
         schedule, stored = plan.step_schedule, {} if plan.resume is None else plan.resume.settings
         self._length = [schedule.updates_per_epoch, schedule.epochs, schedule.max_updates]
@@ -113,7 +113,7 @@ class UserLRScheduler(ValuesOnly):
         if scheduler is None or isinstance(scheduler, ReduceLROnPlateau):
             return
         if isinstance(scheduler, OneCycleLR):
-            needed = scheduler.last_epoch + self._pace.steps_before(self._step_schedule.total_updates) - self._steps
+            needed = scheduler.last_epoch + self._progress.steps_before(self._step_schedule.total_updates) - self._steps
             if needed > scheduler.total_steps:
                 raise UserError(
                     f"OneCycleLR has total_steps={scheduler.total_steps}, but this run takes it to step {needed}; "
@@ -121,7 +121,7 @@ class UserLRScheduler(ValuesOnly):
                 )
         with self._guard:
             for update in range(self._update, updates + 1):
-                while self._steps < self._pace.steps_before(update):
+                while self._steps < self._progress.steps_before(update):
                     scheduler.step()
                     self._steps += 1
                 self._update = update
@@ -166,14 +166,14 @@ class UserLRScheduler(ValuesOnly):
     def values(self) -> dict[str, Any]:
         if self._scheduler is None:
             return {}
-        progress = {"update": self._update, "steps": self._steps, "pace": list(self._pace)}
+        progress = {"update": self._update, "steps": self._steps, "pace": list(self._progress)}
         return {**progress, "length": self._length, "functions": self._functions, "state": encode(self._scheduler)}
 
     def load(self, tensors: Mapping[str, Any], values: Mapping[str, Any]) -> None:
         if not values:
             return
         self._update, self._steps = values["update"], values.get("steps", values["update"])
-        self._pace = Pace(*values.get("pace", ()))
+        self._progress = Pace(*values.get("pace", ()))
         decode(values["state"], like=self._scheduler)
         schedule = self._step_schedule
         estimated = round(schedule.updates_per_epoch * Fraction(schedule.made, max(1, schedule.made - schedule.shift)))
@@ -193,17 +193,19 @@ class UserLRScheduler(ValuesOnly):
             for group, options in zip(self._optimizer.param_groups, decode(groups), strict=True):
                 group.update(options)
             vars(self._optimizer)["_opt_called"] = True  # else torch warns of a step before the optimiser's
-            self._steps, self._pace = 0, Pace(0 if self._is_endless else schedule.shift)
+            self._steps, self._progress = 0, Pace(0 if self._is_endless else schedule.shift)
         elif updates_per_epoch != schedule.updates_per_epoch and not by_updates:
-            ratio = Fraction(self._pace.steps * updates_per_epoch, self._pace.updates * schedule.updates_per_epoch)
-            self._pace = Pace(schedule.shift, ratio.numerator, ratio.denominator)
+            ratio = Fraction(
+                self._progress.steps * updates_per_epoch, self._progress.updates * schedule.updates_per_epoch
+            )
+            self._progress = Pace(schedule.shift, ratio.numerator, ratio.denominator)
         self.advance(self._update)
         if not self._has_reported:  # a replica's own checkpoint is loaded after the shared one
             self._has_reported = True
             self._report(resized=resized, unsure=by_updates and updates_per_epoch != schedule.updates_per_epoch)
 
     def _report(self, *, resized: bool, unsure: bool) -> None:
-        scheduler, last = self._scheduler, self._pace.steps_before(self._step_schedule.total_updates)
+        scheduler, last = self._scheduler, self._progress.steps_before(self._step_schedule.total_updates)
         which = f"the {'script' if resized else 'checkpoint'}'s {type(scheduler).__name__}"
         course = f"{which} continues at its step {self._steps}, and this run takes it to step {last}"
         if isinstance(scheduler, CosineAnnealingLR) and last > scheduler.T_max + 1:
@@ -216,7 +218,7 @@ class UserLRScheduler(ValuesOnly):
                 "warning: the global batch has changed in a run that ends at max_steps, so the scheduler cannot "
                 f"follow both the data and the updates: {course}; check that this fits its size"
             )
-        elif resized or self._pace.steps != self._pace.updates:
+        elif resized or self._progress.steps != self._progress.updates:
             logger.info(f"at the job's position in the data, {course}")
 
 

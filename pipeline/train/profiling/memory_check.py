@@ -186,10 +186,10 @@ def estimate_workers(plan: RunPlan, task: Task, costs: Sequence[BlockCost]) -> l
     input_bytes = microbatch_size(settings) * sum(tensor.nbytes for tensor in inputs)
     return [
         estimate_memory(
-            costs, plan.counts, plan.schedule, plan.shape, worker,
+            costs, plan.counts, plan.schedule, plan.spec, worker,
             moments=moments, footprint=footprint, tied=tied, input_bytes=input_bytes, recompute=settings.recompute,
         )
-        for worker in range(plan.shape.workers)
+        for worker in range(plan.spec.workers)
     ]  # fmt: skip
 
 

@@ -29,7 +29,7 @@ PRELOAD = (
     "matplotlib.backends.backend_agg",
     "numba",
     "pipeline.train.run",
-    "pipeline.train.checkpointing.dcp",
+    "pipeline.checkpointing.dcp",
     "pipeline.models.bert",
 )
 

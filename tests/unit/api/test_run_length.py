@@ -182,8 +182,8 @@ def test_every_sample_weighs_one_whatever_is_left_of_an_epoch(sizes, least, begu
                 pipelines=len(sizes),
                 pipeline=pipeline,
                 microbatches=2,
-                least=least,
-                begun=DataPosition(0, begun),
+                min_samples=least,
+                start_position=DataPosition(0, begun),
                 every_sample=True,
             )
             for batch in range(plan.first_batch, plan.batches_per_epoch):

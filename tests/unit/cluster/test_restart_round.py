@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from torch.distributed import HashStore  # type: ignore[attr-defined]
 
-from pipeline.cluster.restart_round import agree_on_round
+from pipeline.cluster.world import agree_on_round
 from pipeline.errors import PeerLost
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment

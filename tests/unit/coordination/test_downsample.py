@@ -8,10 +8,9 @@ from typing import Any
 
 import pytest
 
-from pipeline.coordination.rpc.downsample import SHORT, fit, thinned
 from pipeline.coordination.rpc.messages import FRAME_BYTES
 from pipeline.core.trace import Span
-from pipeline.replicas.elastic_collectives import RECEIVED_BYTES, share_bytes
+from pipeline.replicas.elastic_collectives import RECEIVED_BYTES, SHORT, fit, share_bytes, thinned
 from pipeline.report.summary import RankReport
 
 

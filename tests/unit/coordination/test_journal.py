@@ -11,8 +11,13 @@ from pipeline.coordination.journal_file import JournalFile
 from pipeline.coordination.rpc.codec import Malformed, Message
 from pipeline.coordination.rpc.messages import BeginSegment, Hello, JobRules, JoinGroup, NextBatch
 from pipeline.coordination.rpc.session import Resolved, Session
-from pipeline.coordination.state.journal import JournalledStateMachine, JournalStorage, MemoryStorage, read_records
-from pipeline.coordination.state.snapshot import load_state
+from pipeline.coordination.state.journal import (
+    JournalledStateMachine,
+    JournalStorage,
+    MemoryStorage,
+    load_state,
+    read_records,
+)
 from pipeline.simulation.events.coordinator import ReplaceableCoordinator
 from pipeline.simulation.events.job import JobRun
 from pipeline.simulation.events.spec import COORDINATOR, Fault

@@ -10,6 +10,7 @@ import torch
 from torchvision.models import resnet18
 
 from pipeline import datasets
+from pipeline.checkpointing.pretrained import open_source
 from pipeline.core.io.hf_hub import fetch, is_hub_model_id
 from pipeline.datasets.nlp.bert_samples import SampleConfig
 from pipeline.datasets.nlp.prepare_wiki import Job, prepare
@@ -17,7 +18,6 @@ from pipeline.datasets.nlp.wordpiece import read_vocabulary
 from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.models.criterion import BertPretraining
-from pipeline.train.checkpointing.pretrained import open_source
 from tests.conftest import shared_data, thorough
 from tests.unit.train.test_pretrained import logits, start
 

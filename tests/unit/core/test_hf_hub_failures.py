@@ -16,9 +16,9 @@ import pytest
 import torch
 from safetensors.torch import save
 
+from pipeline.checkpointing.pretrained import open_source
 from pipeline.datasets.nlp.wordpiece import read_vocabulary
 from pipeline.errors import UserError
-from pipeline.train.checkpointing.pretrained import open_source
 
 
 def weights(value: float) -> bytes:

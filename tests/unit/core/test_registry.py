@@ -51,7 +51,7 @@ def toy_data(options: datasets.Options) -> datasets.Splits:
 
 
 def test_one_registry_entry_adds_a_model(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(MODELS, "toy", Model(home=f"{__name__}:toy_model", help="a toy", task="resnet"))
+    monkeypatch.setitem(MODELS, "toy", Model(entry_point=f"{__name__}:toy_model", help="a toy", task="resnet"))
     assert parse_resnet(["--model", "toy"]).model == "toy"
     assert ", toy or FILE.py:NAME" in " ".join(make_parser("resnet").format_help().split())
     assert "| `toy` | a toy |" in models_as_markdown()
@@ -59,7 +59,9 @@ def test_one_registry_entry_adds_a_model(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_one_registry_entry_adds_a_synchroniser(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(SYNCHRONISERS, "toy", SynchroniserEntry(home=f"{__name__}:toy_synchroniser", help="a toy"))
+    monkeypatch.setitem(
+        SYNCHRONISERS, "toy", SynchroniserEntry(entry_point=f"{__name__}:toy_synchroniser", help="a toy")
+    )
     settings = parse_resnet(["--sync", "toy", "--min-replicas", "2"])
     assert settings.elastic and isinstance(make_synchroniser(settings), PartialReduce)
     with pytest.raises(
@@ -70,7 +72,7 @@ def test_one_registry_entry_adds_a_synchroniser(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_one_registry_entry_adds_a_compressor(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(COMPRESSORS, "toy", CompressorEntry(home=f"{__name__}:Halved", help="a toy"))
+    monkeypatch.setitem(COMPRESSORS, "toy", CompressorEntry(entry_point=f"{__name__}:Halved", help="a toy"))
     settings = parse_resnet(["--sync", "ef-sgd", "--compressor", "toy"])
     offered = "".join(make_parser("resnet").format_help().split())
     assert f"{','.join(COMPRESSORS)}orFILE.py:NAME" in offered and "toy" in COMPRESSORS
@@ -94,7 +96,9 @@ def test_one_registry_entry_adds_a_schedule(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_one_registry_entry_adds_a_dataset(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(datasets.DATASETS["images"], "toy", DatasetEntry(home=f"{__name__}:toy_data", help="a toy"))
+    monkeypatch.setitem(
+        datasets.DATASETS["images"], "toy", DatasetEntry(entry_point=f"{__name__}:toy_data", help="a toy")
+    )
     assert datasets.load("toy", samples=7).train.size == 7
     assert "| `toy` | a toy |" in datasets_as_markdown()
 
@@ -108,9 +112,11 @@ def test_model_averaging_options_are_rejected_with_gradient_averaging(options: d
 
 def test_newly_registered_components_train(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capfd: Any) -> None:
     """Run the model, dataset and schedule through train_resnet.py, and the synchroniser in a simulated job."""
-    monkeypatch.setitem(MODELS, "toy", Model(home=f"{__name__}:toy_model", help="a toy", task="resnet"))
+    monkeypatch.setitem(MODELS, "toy", Model(entry_point=f"{__name__}:toy_model", help="a toy", task="resnet"))
     monkeypatch.setitem(SCHEDULES, "toy", replace(SCHEDULES["gpipe"], name="toy"))
-    monkeypatch.setitem(datasets.DATASETS["images"], "toy", DatasetEntry(home=f"{__name__}:toy_data", help="a toy"))
+    monkeypatch.setitem(
+        datasets.DATASETS["images"], "toy", DatasetEntry(entry_point=f"{__name__}:toy_data", help="a toy")
+    )
     names = ["--model", "toy", "--dataset", "toy", "--pipeline", "toy"]
     more = ["--placement", "1x1", "--max-steps", "3", "--batch-size", "8", "--out", "out", "--runs", "runs"]
     monkeypatch.chdir(tmp_path)
@@ -118,7 +124,9 @@ def test_newly_registered_components_train(monkeypatch: pytest.MonkeyPatch, tmp_
     train_resnet.main()
     assert "schedule toy" in capfd.readouterr().out
 
-    monkeypatch.setitem(SYNCHRONISERS, "toy", SynchroniserEntry(home=f"{__name__}:toy_synchroniser", help="a toy"))
+    monkeypatch.setitem(
+        SYNCHRONISERS, "toy", SynchroniserEntry(entry_point=f"{__name__}:toy_synchroniser", help="a toy")
+    )
     run = JobRun(VirtualJob(sync=lambda: make_synchroniser(Settings(sync="toy")))).run()
     assert not run.unfinished() and run.scheduler.sizes[2] > 3
 

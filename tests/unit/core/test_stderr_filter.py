@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from pipeline.core.io.stderr_filter import without_stderr_lines
+from pipeline.cluster.rendezvous import without_stderr_lines
 
 
 def test_only_the_named_lines_are_dropped_even_if_the_block_fails(capfd: pytest.CaptureFixture[str]) -> None:

@@ -68,7 +68,7 @@ def test_stale_indices_from_before_a_rejoin_are_ignored() -> None:
     first.batch_index(3)
     first.part(4)
     for dispatcher in dispatchers:
-        dispatcher.life = 1
+        dispatcher.generation = 1
         dispatcher.begin(0, 9)  # more batches were granted than were started
     assert first.batch_index(9) == 9 == second.batch_index(9)
 

@@ -37,7 +37,7 @@ def samplers(draw: st.DrawFn) -> TrainSampler:
         batch_size=batch_size,
         pipelines=pipelines,
         microbatches=draw(st.integers(1, batch_size // least)),
-        least=least,
+        min_samples=least,
         seed=draw(st.integers(0, 3)),
         drop_last=draw(st.booleans()),
     )
@@ -64,9 +64,9 @@ def test_no_sample_is_seen_twice_in_an_epoch_and_only_the_documented_tail_is_lef
     if sampler.drop_last:
         assert left_out == sampler.size % global_batch
     else:
-        least = sampler.microbatches * sampler.least
+        least = sampler.microbatches * sampler.min_samples
         assert left_out < sampler.pipelines * least
-        assert bool(sampler.left_out) == (sampler.least > 1 and left_out >= sampler.pipelines)
+        assert bool(sampler.left_out) == (sampler.min_samples > 1 and left_out >= sampler.pipelines)
         if (sampler.size % global_batch) // sampler.pipelines >= least:
             assert left_out == sampler.size % sampler.pipelines
     assert len(seen) == sampler.pipelines * sampler.samples_per_epoch
@@ -93,7 +93,7 @@ def test_batch_splits_into_m_nearly_equal_nonempty_microbatches(sampler: TrainSa
     parts = [sampler.microbatch_indices(batch, part) for part in range(sampler.microbatches)]
     lengths = [len(part) for part in parts]
     assert [index for part in parts for index in part] == sampler.indices(batch)
-    assert min(lengths) >= max(sampler.least, sampler.shortest) and max(lengths) - min(lengths) <= 1
+    assert min(lengths) >= max(sampler.min_samples, sampler.shortest) and max(lengths) - min(lengths) <= 1
     first = batch * sampler.microbatches
     assert lengths == [sampler.microbatch_length(first + part) for part in range(sampler.microbatches)]
     cut = torch.tensor_split(torch.tensor(sampler.indices(batch)), sampler.microbatches)
@@ -110,7 +110,7 @@ def test_shard_returns_the_same_batches_as_the_sampler(sampler: TrainSampler, ep
             pipeline=each.pipeline,
             batch_size=sampler.batch_size,
             drop_last=sampler.drop_last,
-            least=sampler.microbatches * sampler.least,
+            min_samples=sampler.microbatches * sampler.min_samples,
         )
         assert [batch.tolist() for batch in batches] == epoch_of(each, epoch)
 
@@ -398,7 +398,7 @@ def test_killed_worker_raises_instead_of_hanging(state: str) -> None:
 def test_last_microbatch_of_one_sample_is_dropped_if_the_model_needs_two(
     size: int, batch_size: int, microbatches: int, said: str
 ) -> None:
-    sampler = TrainSampler(size=size, batch_size=batch_size, microbatches=microbatches, least=2)
+    sampler = TrainSampler(size=size, batch_size=batch_size, microbatches=microbatches, min_samples=2)
     assert re.match(said, sampler.left_out) if said else not sampler.left_out
     assert sampler.shortest >= 2
     seen = {index for epoch in range(30) for batch in epoch_of(sampler, epoch) for index in batch}

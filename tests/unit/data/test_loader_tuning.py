@@ -6,7 +6,7 @@ from pipeline.cluster.rank_info import RankInfo
 from pipeline.cluster.world import World
 from pipeline.data.loader_tuning import LoadingMonitor, default_loader_workers
 from pipeline.placement import Placement, grid, rcpu
-from pipeline.train.loader_setup import input_ranks
+from pipeline.train.worker import input_ranks
 
 
 @pytest.mark.parametrize(

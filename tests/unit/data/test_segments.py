@@ -79,11 +79,11 @@ def test_resume_with_a_different_pipeline_count_reads_the_rest_of_the_epoch_once
             pipeline=p,
             microbatches=microbatches,
             seed=3,
-            begun=begun,
+            start_position=begun,
         )
         for p in range(after)
     ]
-    common = TrainSampler(size=size, batch_size=batch_size, microbatches=microbatches, seed=3, begun=begun)
+    common = TrainSampler(size=size, batch_size=batch_size, microbatches=microbatches, seed=3, start_position=begun)
     new = pipelines[0]
     step_schedule = StepSchedule(
         batches_per_epoch=new.batches_per_epoch, epochs=4, accumulate=accumulate, start=new.first_batch, made=made

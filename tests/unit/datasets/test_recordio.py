@@ -38,8 +38,7 @@ from pipeline.datasets.recordio.augment import (
     warp_matrix,
     warped,
 )
-from pipeline.datasets.recordio.container import MAGIC_BYTES, chunks, frame, unframe
-from pipeline.datasets.recordio.files import RecordWriter, find_files, open_records
+from pipeline.datasets.recordio.files import MAGIC_BYTES, RecordWriter, chunks, find_files, frame, open_records, unframe
 from pipeline.datasets.recordio.index_files import ListEntry, list_line, read_list
 from pipeline.datasets.recordio.record import ImageRecord, pack, unpack
 from pipeline.datasets.recordio.sharding import RoundBatches, part_by_bytes, part_by_index

@@ -23,7 +23,7 @@ from pipeline.datasets import user_dataset
 from pipeline.errors import UserError
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.train.data_check import check_same_data, fingerprint, same_labels
-from pipeline.train.seeded_samples import with_seeded_samples
+from pipeline.train.run import with_seeded_samples
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, heturun
 from tests.helpers.tiny_task import Column, Points, tiny_task

@@ -451,7 +451,7 @@ JOBS = {
 @pytest.mark.parametrize("job", JOBS.values(), ids=JOBS)
 def test_throttling_does_not_change_the_weights(job: Job) -> None:
     def transports() -> list[LocalTransport]:
-        return local_transports(2, laps=job.stages_per_worker, timeout_s=60)
+        return local_transports(2, stages_per_worker=job.stages_per_worker, timeout_s=60)
 
     _, plain = run_threads(job, transports())
     limits = {(0, 1): 1e5, (1, 0): 1e5}  # 384 bytes a message: 4 ms

@@ -122,26 +122,28 @@ def test_first_s_is_the_time_of_the_first_slowdown(name: str) -> None:
         links = [(a, b) for a in PLACES for b in PLACES if a.pipeline == b.pipeline and a is not b]
         slow = any(profile.factor(where, at_s) > 1 for where in PLACES)
         slow |= any(profile.bandwidth(a, b, at_s) != profile.bandwidth(a, b) for a, b in links)
-        return not slow and all(life is None or life.stays_s > at_s for life in (profile.life(p, 0) for p in PLACES))
+        return not slow and all(
+            lifetime is None or lifetime.stays_s > at_s for lifetime in (profile.lifetime(p, 0) for p in PLACES)
+        )
 
     assert all(calm(first_s * share / 50) for share in range(50)) and not calm(first_s + 1e-6)
 
 
 def test_spot_instances_stay_for_hours_and_are_away_for_minutes_but_the_first_stays() -> None:
     profile = shipped("spot")
-    lives = [profile.life(place(1), number) for number in range(3000)]
-    assert profile.life(place(0), 0) is None and profile.life(place(1, 2), 5) == lives[5]
+    lives = [profile.lifetime(place(1), number) for number in range(3000)]
+    assert profile.lifetime(place(0), 0) is None and profile.lifetime(place(1, 2), 5) == lives[5]
     assert lives[0] is not None and lives[0].away_s == 0
-    assert mean(life.stays_s for life in lives if life) == pytest.approx(2.6 * HOUR, rel=0.1)
-    assert all(180 <= life.away_s <= 600 for life in lives[1:] if life)
+    assert mean(lifetime.stays_s for lifetime in lives if lifetime) == pytest.approx(2.6 * HOUR, rel=0.1)
+    assert all(180 <= lifetime.away_s <= 600 for lifetime in lives[1:] if lifetime)
 
 
 def test_preemption_ends_a_training_process_and_delays_its_restart() -> None:
     profile, waits, ended = shipped("spot:scale=1000000"), list[float](), Event()
     lease = PreemptibleMachine(profile, place(1), {"HETURUN_INCARNATION": "2"}, end=ended.set, wait=waits.append)
     lease.come_back()
-    life = profile.life(place(1), 2)
-    assert life is not None and waits == [life.away_s]
+    lifetime = profile.lifetime(place(1), 2)
+    assert lifetime is not None and waits == [lifetime.away_s]
     with lease.until_preempted():
         assert ended.wait(60)
     late, trained = Event(), Event()

@@ -27,7 +27,7 @@ def toy(words: Sequence[str]) -> int:
 def test_one_registry_entry_adds_a_subcommand(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setitem(COMMANDS, "tinker", RegistryEntry(home=f"{__name__}:toy", help="does next to nothing"))
+    monkeypatch.setitem(COMMANDS, "tinker", RegistryEntry(entry_point=f"{__name__}:toy", help="does next to nothing"))
     assert main(["tinker", "-w", "3"]) == 7
     assert capsys.readouterr().out == "toy -w 3\n"
     assert main(["tinker", "wrong"]) == 2

@@ -16,7 +16,7 @@ import pytest
 from heturun.doctor.checks import Finding, findings
 from heturun.doctor.host_info import HostInfo
 from heturun.doctor.link_benchmark import LinkSpeed, Responder, measure, rounds
-from heturun.doctor.nccl_ranks import run_ranks
+from heturun.doctor.probe import run_ranks
 from heturun.doctor.runner import HostReport, LinkResult, NcclResult, check_nccl
 from heturun.launch.cluster_config import GpuSpec, Node
 from tests.helpers.heturun_jobs import clean_environment

@@ -15,7 +15,7 @@ from heturun.launch.pod import parser
 from pipeline.cluster.world import join_world
 from pipeline.errors import UserError
 from pipeline.settings import Settings
-from pipeline.train.device_setup import set_up_device
+from pipeline.train.startup import set_up_device
 from tests.helpers.heturun_jobs import ROOT
 
 

@@ -21,6 +21,7 @@ from typing import Any
 
 import pytest
 
+from heturun.commands.top import COLOURS, coloured
 from heturun.launch.events import Closed, Elastic, Exited, Published, Started
 from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.elastic_policy import FaultPolicy, SupervisorState
@@ -31,7 +32,6 @@ from heturun.top.discovery import StatusClient, attach, find_jobs
 from heturun.top.html_view import page, render_body
 from heturun.top.server import PageServer
 from heturun.top.table import render_lines, select_rows
-from heturun.top.terminal import COLOURS, coloured
 from pipeline.cluster import channel
 from pipeline.cluster.world import join_world
 from pipeline.errors import UserError
@@ -67,17 +67,17 @@ class FakeWorker:
 
 def test_throughput_covers_recent_updates_and_excludes_pauses() -> None:
     machine = FakeWorker()
-    assert machine.pulse.pace() is None
+    assert machine.pulse.throughput() is None
     machine.time = 100.0  # loading
     machine.pulse.begin(0)
     machine.train(1000, own_s=0.1, waits_s=0.0)
     machine.train(100, own_s=0.3, waits_s=0.1)
     machine.pulse.stop()
     machine.time += 1000.0  # a validation
-    while_paused = machine.pulse.pace()
+    while_paused = machine.pulse.throughput()
     machine.pulse.begin(machine.samples)
     machine.train(2, own_s=0.3, waits_s=0.1)
-    for pace in (while_paused, machine.pulse.pace()):
+    for pace in (while_paused, machine.pulse.throughput()):
         assert pace is not None
         assert pace == pytest.approx((8 / 0.4, 0.3, 0.75, 0.25))
 
@@ -86,9 +86,9 @@ def test_throughput_drops_when_a_worker_stalls() -> None:
     machine = FakeWorker()
     machine.pulse.begin(0)
     machine.train(50, own_s=0.4, waits_s=0.1)
-    before = machine.pulse.pace()
+    before = machine.pulse.throughput()
     machine.time += 90.0
-    after = machine.pulse.pace()
+    after = machine.pulse.throughput()
     assert before is not None and after is not None
     assert after.samples_per_s < before.samples_per_s / 5
 

@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch import nn
 
-from pipeline.api.microbatches import collated, split_batch
+from pipeline.api.loop_data import collated, split_batch
 from pipeline.datasets.user_batches import prepare_data
 from pipeline.errors import UserError
 from pipeline.models.replay.batch import BatchFormat

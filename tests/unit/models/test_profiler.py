@@ -410,9 +410,9 @@ def test_tied_parameter_has_one_optimizer_state_and_buffers_on_both_workers() ->
     assert costs[0].largest_bytes >= embeddings, "a guess, too, knows what a summed gradient takes"
     weights = sum(cost.parameter_bytes for cost in costs) - embeddings
     estimated = partial(estimate_memory, costs, schedule=SCHEDULES["gpipe"], moments=2, tied=tied_size(model))
-    alone = estimated([3], shape=PipelineSpec(stages=1), worker=0)
+    alone = estimated([3], spec=PipelineSpec(stages=1), worker=0)
     assert (alone.weights, alone.optimiser, alone.communication) == (weights, 2 * weights, 0)
-    owner, borrower = (estimated([2, 1], shape=PipelineSpec(stages=2), worker=worker) for worker in (0, 1))
+    owner, borrower = (estimated([2, 1], spec=PipelineSpec(stages=2), worker=worker) for worker in (0, 1))
     assert owner.weights + borrower.weights == weights + embeddings
     assert owner.optimiser + borrower.optimiser == alone.optimiser
     assert owner.communication == borrower.communication == embeddings

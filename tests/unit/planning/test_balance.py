@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from pipeline.analysis.plan import build_problem
 from pipeline.analysis.simulate import link_speed, settings_of
 from pipeline.analysis.stage_costs import profiled_costs
+from pipeline.checkpointing import dcp
 from pipeline.cluster.rank_info import RankInfo
 from pipeline.cluster.world import World
 from pipeline.models import make_model
@@ -30,7 +31,6 @@ from pipeline.models.profile_file import (
 from pipeline.models.profiler import blocks_and_sizes, conditions_of, profile_blocks
 from pipeline.placement import AvailableDevice, Placement, grid, rcpu
 from pipeline.planning.search import best_partition
-from pipeline.train.checkpointing import dcp
 from pipeline.train.layout_costs import layout_costs
 from pipeline.train.partitioning import balanced_partition
 from pipeline.train.profiling.measure import quick_block_costs
@@ -149,7 +149,9 @@ def test_training_simulate_and_plan_choose_the_same_partition(tmp_path):
         options, task, world_of(layout), profile=ProfileCache(options, task, torch.device("cpu"))
     )
     offers = [AvailableDevice(device) for row in layout.stages for device in row]
-    problem = build_problem(options, argv, offers, [profile], pace=lambda *hosts: link_speed(options, profile, *hosts))
+    problem = build_problem(
+        options, argv, offers, [profile], speed_between=lambda *hosts: link_speed(options, profile, *hosts)
+    )
     planned = best_partition(problem, problem.strategies[0], ((0, 1), (2, 3)))
     assert trained == profiled_costs(options, layout, profile).counts == planned.counts == (7, 3)
 

@@ -59,7 +59,7 @@ class LazyReducer(NoReducer):
                     place.copy_(own)
 
         self._weights.gradients[:] = there
-        self._weights.coming = wait
+        self._weights.pending = wait
 
 
 JOBS = {
@@ -80,7 +80,7 @@ def test_deferred_gradients_give_the_same_result(name: str) -> None:
     """Weights and optimiser state are bitwise equal."""
 
     def trained(job: Job) -> dict[str, Tensor]:
-        return run_threads(job, local_transports(job.workers, laps=job.stages_per_worker, timeout_s=60))[1]
+        return run_threads(job, local_transports(job.workers, stages_per_worker=job.stages_per_worker, timeout_s=60))[1]
 
     job = JOBS[name]
     assert_equal(trained(replace(job, reducer=LazyReducer)), trained(job), tolerance=0)
@@ -143,7 +143,7 @@ def test_wait_inside_a_forward_is_recorded_as_a_separate_span() -> None:
         return handlers | {Op.FORWARD: forward}
 
     (transport,) = local_transports(1, timeout_s=PATIENCE_S)
-    executor = Executor(stage, transport, position=0, shape=PipelineSpec(stages=1), hooks=hooks, wrap=waiting)
+    executor = Executor(stage, transport, position=0, spec=PipelineSpec(stages=1), hooks=hooks, wrap=waiting)
     executor.run(iter(parse("L0 F0 B0 U0 L1 F1 B1 U1")))
     assert [name for name, *_ in spans] == ["L0", "C0", "F0", "B0", "U0", "L1", "C1", "F1", "B1", "U1"]
     assert all(end - start == pytest.approx(100.0) for name, start, end in spans if name.startswith("C"))
@@ -161,20 +161,22 @@ def test_concurrent_state_copy_sees_the_complete_update() -> None:
         each.update(0.1)
     copies: list[dict[str, Tensor]] = []
 
-    def copy(*_: object) -> None:
-        def take() -> None:
-            copies.append({name: tensor.detach().clone() for name, tensor in stage.model_state().items()})
+    def weights_of(each: Stage) -> dict[str, Tensor]:
+        leaves = each.weights.newest.leaves
+        return {name: leaves[slot].detach().clone() for name, slot in each.weights.slot_of.items()}
 
-        thread = threading.Thread(target=take, daemon=True)
+    def copy(*_: object) -> None:
+        thread = threading.Thread(target=lambda: copies.append(weights_of(stage)), daemon=True)
         thread.start()
         thread.join(PATIENCE_S)
+        assert copies, "the copy waits for the forward to end"
 
     middle = stage.chunks[0].blocks[3].module
     assert isinstance(middle, nn.Module)
     middle.register_forward_pre_hook(copy)
     step(stage, 1)
     step(plain, 1)  # autograd would detect weights modified since the forward
-    assert_equal(copies[0], plain.model_state(), tolerance=0)
+    assert_equal(copies[0], weights_of(plain), tolerance=0)
     gradients = zip(stage.weights.gradients, plain.weights.gradients, strict=True)
     assert all(torch.equal(one, other) for one, other in gradients if one is not None and other is not None)
 

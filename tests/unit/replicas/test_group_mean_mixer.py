@@ -60,7 +60,7 @@ def order_of_requests(backwards_s: Sequence[float], *, accumulate: int = 1, asks
     hooks = Hooks(inputs=lambda m: inputs, targets=lambda m: (targets, job.criterion.count(targets)))
     shape = PipelineSpec(stages=1, mixing=1, first_come=True, accumulate=accumulate)
     end = local_transports(1)[0]
-    executor = Executor(stage, end, position=0, shape=shape, hooks=hooks, mixer=mixer, wrap=timed, look_ahead=1)
+    executor = Executor(stage, end, position=0, spec=shape, hooks=hooks, mixer=mixer, wrap=timed, look_ahead=1)
     executor.run(program(SCHEDULES["dp"], shape, 0, range(len(backwards_s))))
     return "".join(events)
 

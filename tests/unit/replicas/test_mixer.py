@@ -306,7 +306,7 @@ def train(job: Job, stage: Stage, mixer: Any, samples: Callable[[int], int]) -> 
         learning_rate=RATE,
     )
     end, shape = local_transports(1)[0], PipelineSpec(stages=1, mixing=True)
-    executor = Executor(stage, end, position=0, shape=shape, hooks=hooks, mixer=mixer)
+    executor = Executor(stage, end, position=0, spec=shape, hooks=hooks, mixer=mixer)
     executor.run(program(SCHEDULES["dp"], shape, 0, range(UPDATES)))
     mixer.drain()
     mixer.close()

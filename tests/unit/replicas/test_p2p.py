@@ -26,10 +26,10 @@ from pipeline.core.stateless_rng import shuffled
 from pipeline.errors import GroupBroken, PeerLost
 from pipeline.replicas.p2p import frames
 from pipeline.replicas.p2p.allreduce import mean_of
-from pipeline.replicas.p2p.flow_control import Credit
 from pipeline.replicas.p2p.frames import FrameKind, Header
 from pipeline.replicas.p2p.mailbox import Mailbox, PartKey
 from pipeline.replicas.p2p.packing import pack
+from pipeline.replicas.p2p.rpc_connection import Credit
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.sync.comm_ops import SWAP, Payload
 

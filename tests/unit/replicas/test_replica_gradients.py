@@ -159,7 +159,9 @@ def test_all_reduce_does_not_depend_on_the_launcher(tmp_path):
 @pytest.mark.parametrize("begun", [DataPosition(), DataPosition(1, 10)])
 def test_interleaved_sampler_gives_each_pipeline_its_all_reduce_batches(team, begun):
     for pipeline in range(4):
-        own = TrainSampler(size=43, batch_size=4, pipelines=4, pipeline=pipeline, microbatches=2, seed=3, begun=begun)
+        own = TrainSampler(
+            size=43, batch_size=4, pipelines=4, pipeline=pipeline, microbatches=2, seed=3, start_position=begun
+        )
         rows, teams = interleaved_sampler(own, team=team), 4 // team
         assert rows.first_batch == teams * own.first_batch
         for batch in range(own.first_batch, own.first_batch + 7):

@@ -28,7 +28,7 @@ def test_log_lines_match_sdpipe_exactly() -> None:
     assert training_line(100, 390) == "Training 100 epoch, each epoch runs 390 iteration"
     assert training_line(12, 64, sdpipe=False) == "Training for 12 epochs of 64 batches"
     assert training_line(1, 1, sdpipe=False) == "Training for 1 epoch of 1 batch"
-    resnet, bert = Classification().wording, BertPretraining().wording
+    resnet, bert = Classification().log_format, BertPretraining().log_format
     said = resnet.train.format(epoch=3, loss=1.23456, acc=0.5, lr=0.01, seconds=12.34567)
     assert said == "3 TRAIN loss 1.2346 acc 0.5000 lr 1.00e-02, time 12.3457"
     assert resnet.validation.format(epoch=3, loss=1.5, acc=0.98765) == "3 EVAL  loss 1.5000 acc 0.9877"
@@ -37,7 +37,7 @@ def test_log_lines_match_sdpipe_exactly() -> None:
 
 
 def test_speed_line_matches_mxnet() -> None:
-    line = speed_line(0, 20, samples_per_s=1234.567, shown=Classification().wording.window.format(acc=0.25))
+    line = speed_line(0, 20, samples_per_s=1234.567, shown=Classification().log_format.window.format(acc=0.25))
     assert line == "Epoch[0] Batch [20]\tSpeed: 1234.57 samples/sec\taccuracy=0.250000"
     assert io_line(40, samples_per_s=99.0) == "Batch [40]\tSpeed: 99.00 samples/sec"
 
@@ -69,7 +69,7 @@ def test_masked_lm_loss_is_zero_without_masked_tokens() -> None:
 def test_criterion_templates_format_nan_means_of_empty_sums(criterion: Criterion) -> None:
     means = criterion.means({})
     assert "loss" in means and all(math.isnan(value) for value in means.values())
-    for template in criterion.wording:
+    for template in criterion.log_format:
         assert "nan" in template.format(epoch=0, lr=0.1, seconds=1.0, **means)
 
 

@@ -77,12 +77,12 @@ class Harness:
             **options,
         )
 
-    def tell(self, value: Any) -> None:
+    def send_to_logger(self, value: Any) -> None:
         self.told_to_others.append(value)
 
-    def told(self) -> list[Any]:
-        told, self.from_others = self.from_others, []
-        return told
+    def received_values(self) -> list[Any]:
+        received_values, self.from_others = self.from_others, []
+        return received_values
 
     def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
         return dict(self.add(sums))
@@ -197,9 +197,9 @@ def test_non_logging_rank_sends_its_metrics(tmp_path: Path) -> None:
     harness.journal.begin(0, 0)
     for batch_index in range(3):
         harness.journal.updated(batch_index + 1, batch_index, sums(loss=float("inf") if batch_index else 2.0))
-    (told,) = harness.told_to_others
-    assert [update for update, _ in told] == [1.0, 2.0]
-    assert told[0][1]["loss"] == 16.0 and told[1][1]["loss"] is None, "JSON has no word for it"
+    (received_values,) = harness.told_to_others
+    assert [update for update, _ in received_values] == [1.0, 2.0]
+    assert received_values[0][1]["loss"] == 16.0 and received_values[1][1]["loss"] is None, "JSON has no word for it"
 
 
 def test_sync_point_without_work_is_no_error(tmp_path: Path) -> None:

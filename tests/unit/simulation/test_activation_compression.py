@@ -85,6 +85,8 @@ def test_plan_spans_a_slow_link_only_if_activations_are_compressed(tmp_path):
     def stages(compression):
         settings = options(f"{WORDS} --sync allreduce", compression)
         pace = partial(link_speed, settings, profile)
-        return search(build_problem(settings, ["--pipeline", "--sync"], offers, [profile], pace=pace))[0].num_stages
+        return search(build_problem(settings, ["--pipeline", "--sync"], offers, [profile], speed_between=pace))[
+            0
+        ].num_stages
 
     assert (stages(None), stages("int8")) == (1, 2)

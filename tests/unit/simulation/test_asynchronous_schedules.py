@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from pipeline.analysis.wait_analysis import analyse_spans, causes_of_waiting
+from pipeline.analysis.what_if import replay
 from pipeline.errors import UserError
 from pipeline.models.profile_file import BlockCost
 from pipeline.placement import grid
@@ -13,8 +15,6 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.fuzz.jobs import first_violation, random_case
 from pipeline.stage.memory_estimate import estimate_memory
-from pipeline.timelines.wait_analysis import analyse_spans, causes_of_waiting
-from pipeline.timelines.what_if import replay
 from tests.conftest import thorough
 from tests.unit.planning.test_plan_search import problem
 from tests.unit.simulation.test_prediction import EMULATED, predicted

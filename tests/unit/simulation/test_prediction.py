@@ -308,7 +308,9 @@ def test_gossip_on_a_star_keeps_over_half_the_ideal_throughput() -> None:
 def test_memoized_synchroniser_gives_the_same_prediction(sync: str) -> None:
     settings = settings_of("train_resnet.py", f"{EMULATED} 5 --sync {sync} --pipeline pipedream --accumulate 2".split())
     placement = grid(2, 4)
-    job = build_job(settings, placement, emulated_costs(settings, placement), pace=partial(link_speed, settings, None))
+    job = build_job(
+        settings, placement, emulated_costs(settings, placement), speed_between=partial(link_speed, settings, None)
+    )
     shared, alone = (predict_job(replace(job, alike=alike), placement, memory_bytes=(0, 0)) for alike in (True, False))
     assert job.alike and shared == alone
 
@@ -324,7 +326,9 @@ class UnbatchedRun(TimedRun):
 def test_batched_requests_take_as_long_as_single_ones(sync: str, delay_s: float) -> None:
     words = f"{EMULATED} 12 --sync {sync} --hetero slow:pipeline=1,factor=1.7"
     settings, layout = settings_of("train_resnet.py", words.split()), grid(2, 10)
-    job = build_job(settings, layout, emulated_costs(settings, layout), pace=partial(link_speed, settings, None))
+    job = build_job(
+        settings, layout, emulated_costs(settings, layout), speed_between=partial(link_speed, settings, None)
+    )
     together, alone = (kind(replace(job, delay_s=delay_s)).run() for kind in (TimedRun, UnbatchedRun))
     assert not together.unfinished() and together.engine.count < alone.engine.count
     assert together.engine.now == pytest.approx(alone.engine.now, rel=1e-9)
@@ -346,7 +350,9 @@ def test_run_ahead_saves_events_without_changing_times(words: str) -> None:
     layout = Placement(
         "across", tuple(tuple(rcpu(f"w{stage % 2}", 5 * stage + n) for n in range(5)) for stage in range(3))
     )
-    job = build_job(settings, layout, emulated_costs(settings, layout), pace=partial(link_speed, settings, None))
+    job = build_job(
+        settings, layout, emulated_costs(settings, layout), speed_between=partial(link_speed, settings, None)
+    )
     cores = dict.fromkeys(layout.hosts, SharedCores(0.2, 1e9))
     job = replace(job, cores=cores, activation_bytes=(200_000,) * len(job.activation_bytes))
 

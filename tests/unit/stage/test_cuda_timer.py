@@ -150,7 +150,7 @@ def executor_on(device: Device, clock: CudaTimer | None, hooks: Hooks) -> Execut
     )  # fmt: skip
     hooks.inputs = lambda m: job.batch(m)[0]
     hooks.targets = lambda m: (job.batch(m)[1], job.counts_of(m))
-    return Executor(stage, local_transports(1)[0], position=0, shape=PipelineSpec(stages=1), hooks=hooks, clock=clock)
+    return Executor(stage, local_transports(1)[0], position=0, spec=PipelineSpec(stages=1), hooks=hooks, clock=clock)
 
 
 def test_executor_with_a_timer_reports_the_devices_busy_time() -> None:

@@ -10,7 +10,7 @@ from safetensors.torch import save_file
 from torch import nn
 
 import heturun
-from pipeline.api import stored_weights
+from pipeline.api import cut as api_cut
 from pipeline.errors import UserError
 from pipeline.models.layered import build_blocks
 from pipeline.models.profiler import extrapolated_sizes, profile_blocks
@@ -43,9 +43,9 @@ def test_training_equals_that_of_the_model_with_weights(name, tmp_path):
 
 def test_a_stage_reads_only_its_own_parameters(tmp_path, monkeypatch):
     FAMILIES["llama"].model().model.save_pretrained(tmp_path)  # its names lack the base model's prefix
-    source, read = stored_weights.open_source(tmp_path), []
+    source, read = api_cut.open_source(tmp_path), []
     spy = replace(source, read=lambda name: (read.append(name), source.read(name))[1])
-    monkeypatch.setattr(stored_weights, "open_source", lambda init: spy)
+    monkeypatch.setattr(api_cut, "open_source", lambda init: spy)
     empty = on_meta("llama")
     if empty.lm_head.weight is not empty.model.embed_tokens.weight:
         empty.lm_head.to_empty(device="cpu").reset_parameters()

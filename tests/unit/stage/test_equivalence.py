@@ -28,7 +28,9 @@ STAGES = (1, 2, 3, 4)
 
 
 def trained(job: Job) -> tuple[list[int], dict[str, Tensor]]:
-    executors, state = run_threads(job, local_transports(job.workers, laps=job.stages_per_worker, timeout_s=60))
+    executors, state = run_threads(
+        job, local_transports(job.workers, stages_per_worker=job.stages_per_worker, timeout_s=60)
+    )
     return [executor.stage.weights.versions for executor in executors], state
 
 

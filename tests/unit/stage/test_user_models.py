@@ -252,7 +252,7 @@ def plain_loop(name, batches=5):
 def train(model, counts, schedule="gpipe", **more):
     """Train in a pipeline; return the weights under all their tied names, and the transports."""
     job = Job(model=with_all_ties(model), counts=counts, schedule=schedule, **{"batches": 5, "seed": SEED, **more})
-    transports = local_transports(job.workers, laps=job.stages_per_worker, timeout_s=20)
+    transports = local_transports(job.workers, stages_per_worker=job.stages_per_worker, timeout_s=20)
     _, state = run_threads(job, transports)
     weights = {name.removeprefix("model."): value for name, value in state.items() if name.startswith("model.")}
     assert not weights.keys() & job.model.ties.keys()
@@ -417,7 +417,7 @@ def test_replicas_that_are_threads_get_modules_of_their_own(tmp_path):
         settings = tiny_settings(
             tmp_path, pipeline="gpipe", microbatches=1, batch_size=8 // pipelines, partition="2,2", epochs=1
         )
-        train_in_threads(settings, replace(task, model=model, keep=keep), pipelines=pipelines, stages=2)
+        train_in_threads(settings, replace(task, model=model, on_epoch_end=keep), pipelines=pipelines, stages=2)
     assert len(kept[1]) == 6
     assert_equal(kept[2], kept[1], tolerance=1e-5)
 

@@ -30,7 +30,7 @@ from tests.unit.stage.test_split_backward import Scale
 
 
 def trained(job):
-    return run_threads(job, local_transports(job.workers, laps=job.stages_per_worker, timeout_s=60))[1]
+    return run_threads(job, local_transports(job.workers, stages_per_worker=job.stages_per_worker, timeout_s=60))[1]
 
 
 def under_1f1b(job):

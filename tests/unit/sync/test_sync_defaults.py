@@ -13,6 +13,7 @@ import pytest
 from torch import nn
 
 from pipeline import datasets
+from pipeline.checkpointing.resume import checkpoint_settings
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.compat.chocosgd.flags import parse as parse_choco
 from pipeline.compat.chocosgd.translate import static_argv
@@ -22,7 +23,6 @@ from pipeline.models import make_model
 from pipeline.models.criterion import Classification
 from pipeline.settings import Settings
 from pipeline.sync.registry import SYNCHRONISERS
-from pipeline.train.checkpointing.resume import checkpoint_settings
 from pipeline.train.plan import Task, plan_run
 from pipeline.train.sgd_defaults import with_sgd_defaults
 from tests.conftest import ROOT, thorough

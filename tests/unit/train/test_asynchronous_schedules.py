@@ -12,12 +12,12 @@ import torch
 import torch.nn.functional as F
 
 import heturun
+from pipeline.checkpointing.migrations import migrate_settings
+from pipeline.checkpointing.resume import ResumeState
 from pipeline.data.epochs import START_OF_DATA
 from pipeline.errors import UserError
-from pipeline.train.checkpointing.migrations import migrate_settings
-from pipeline.train.checkpointing.resume import ResumeState
 from pipeline.train.plan import plan_run
-from pipeline.train.run import describe_run
+from pipeline.train.startup import describe_run
 from tests.helpers.fit_script import Tied, rows
 from tests.helpers.plain_loop import EPOCHS, RECIPE, initial_model, samples, task_of
 from tests.helpers.stale_loop import StaleLoop
@@ -100,7 +100,7 @@ def test_the_first_line_names_the_rule_which_stays_exact_for_a_run_from_a_releas
     world = SimpleNamespace(num_pipelines=1, device=torch.device("cpu"))
     assert f"norm rule {rule}" in describe_run(plan, world).split("; ")
     again = ResumeState("ck", START_OF_DATA, 0, plan.settings.to_values())
-    assert plan_run(settings, tiny_task(), (4, 4), pipelines=1, resume=again).shape == plan.shape
+    assert plan_run(settings, tiny_task(), (4, 4), pipelines=1, resume=again).shape == plan.spec
 
 
 def test_fit_runs_2bw_with_the_users_optimiser_and_a_loop_of_their_own_refuses_it(tmp_path, monkeypatch):

@@ -8,6 +8,8 @@ import torch.nn.functional as F
 from safetensors.torch import load_file
 
 from pipeline.analysis.plan import simulate_proposal
+from pipeline.checkpointing.migrations import restore_settings
+from pipeline.checkpointing.resume import check_same, resume_invariants
 from pipeline.cli import parse_resnet
 from pipeline.data.sampler import TrainSampler, interleaved_sampler
 from pipeline.errors import UserError
@@ -18,8 +20,6 @@ from pipeline.planning.formatting import options_of
 from pipeline.planning.problem import DeviceKind, Problem, Strategy
 from pipeline.settings import Settings
 from pipeline.simulation.perf.network import LinkSpeed
-from pipeline.train.checkpointing.migrations import restore_settings
-from pipeline.train.checkpointing.resume import check_same, resume_invariants
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, heturun
 

@@ -19,8 +19,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from pipeline.checkpointing import dcp
 from pipeline.errors import PeerLost, UserError
-from pipeline.train.checkpointing import dcp
 
 
 def model() -> nn.Module:
@@ -70,9 +70,7 @@ def assert_is_step(folder: Path, step: int) -> None:
 
 def context() -> ForkServerContext:
     forkserver = multiprocessing.get_context("forkserver")
-    forkserver.set_forkserver_preload(
-        ["torch.distributed.checkpoint.state_dict_saver", "pipeline.train.checkpointing.dcp"]
-    )
+    forkserver.set_forkserver_preload(["torch.distributed.checkpoint.state_dict_saver", "pipeline.checkpointing.dcp"])
     return forkserver
 
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 import torch
 
+from pipeline.checkpointing import dcp
+from pipeline.checkpointing.directory import Writer, checkpoints, find_latest, is_abandoned, next_number, run_of
+from pipeline.checkpointing.manifest import HEAD_BYTES, ManifestHeader, head
 from pipeline.errors import Fenced, UserError
-from pipeline.train.checkpointing import dcp
-from pipeline.train.checkpointing.directory import Writer, checkpoints, find_latest, is_abandoned, next_number, run_of
-from pipeline.train.checkpointing.manifest import HEAD_BYTES, ManifestHeader, head
 
 MINE = Writer("5f", run="aa", pipeline=0, generation=1, generations={0: 1, 1: 3})
 

@@ -12,8 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from pipeline.errors import UserError
-from pipeline.train.checkpointing.lock import (
+from pipeline.checkpointing.lock import (
     DEAD_S,
     SILENT_S,
     DirectoryLock,
@@ -23,6 +22,7 @@ from pipeline.train.checkpointing.lock import (
     this_host,
     this_process,
 )
+from pipeline.errors import UserError
 
 HERE = "w0 boot pid"
 OWNER = Owner("theirs", "run", HERE, 4711, 1.0, "12:03:44", shared=True)

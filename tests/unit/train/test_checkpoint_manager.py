@@ -15,15 +15,15 @@ from unittest import mock
 import pytest
 import torch
 
+from pipeline.checkpointing import dcp
+from pipeline.checkpointing.directory import Writer, checkpoints, run_of
+from pipeline.checkpointing.lock import this_process
+from pipeline.checkpointing.store import CheckpointStore, directory_conflict
 from pipeline.cluster.world import join_world
 from pipeline.core.io.atomic_write import describe_write_error, is_disk_full
 from pipeline.errors import UserError
 from pipeline.replicas.collectives import StaticCollectives
-from pipeline.train.checkpointing import dcp
-from pipeline.train.checkpointing.directory import Writer, checkpoints, run_of
-from pipeline.train.checkpointing.lock import this_process
-from pipeline.train.checkpointing.manager import CheckpointManager
-from pipeline.train.checkpointing.store import CheckpointStore, directory_conflict
+from pipeline.train.checkpoint_manager import CheckpointManager
 from tests.helpers.tiny_task import ROOT, run_here, tiny_settings
 
 

@@ -17,9 +17,9 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint import filesystem, metadata
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
 
+from pipeline.checkpointing import dcp as checkpoint
+from pipeline.checkpointing import dcp_metadata
 from pipeline.errors import UserError
-from pipeline.train.checkpointing import dcp as checkpoint
-from pipeline.train.checkpointing import dcp_metadata
 
 
 class CallOnUnpickle:

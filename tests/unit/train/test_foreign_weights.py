@@ -12,11 +12,11 @@ import torch
 from safetensors.torch import save_file, save_model
 from torch import nn
 
+from pipeline.checkpointing.weight_names import pair_names
 from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.mxnet.params import to_bytes, to_mxnet_names
-from pipeline.train.checkpointing.weight_names import pair_names
 from tests.unit.train.test_pretrained import IMAGES, bert, logits, ours, stages_of, start, tokens, transformers_model
 
 POINTS = torch.randn(5, 6, generator=torch.Generator().manual_seed(1))

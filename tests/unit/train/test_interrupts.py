@@ -15,6 +15,8 @@ import pytest
 import torch
 
 import heturun
+from pipeline.checkpointing import background, dcp
+from pipeline.checkpointing.directory import checkpoints
 from pipeline.cluster import signals
 from pipeline.coordination.state.work_queue import WorkQueue
 from pipeline.data.epochs import Segments, StepSchedule
@@ -22,8 +24,6 @@ from pipeline.errors import Preempted, UserError
 from pipeline.replicas.early_stop import BatchGate
 from pipeline.settings import Settings
 from pipeline.stage.stage import Stage
-from pipeline.train.checkpointing import background, dcp
-from pipeline.train.checkpointing.directory import checkpoints
 from tests.helpers.tiny_task import run_here, without_plots
 
 WAIT_S = 30.0

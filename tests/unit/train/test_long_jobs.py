@@ -18,11 +18,11 @@ from torch.optim import lr_scheduler as schedulers
 
 import heturun
 from pipeline.api.options import resolve_options
+from pipeline.checkpointing import dcp, manifest, selection
 from pipeline.datasets import streams
 from pipeline.errors import UserError
 from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train import data_check
-from pipeline.train.checkpointing import dcp, manifest, selection
 from tests.conftest import thorough
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
 from tests.helpers.tiny_task import without_plots

@@ -5,10 +5,10 @@ import json
 
 import pytest
 
+from pipeline.checkpointing import migrations
+from pipeline.checkpointing.migrations import ADDED_SETTINGS, migrate_settings, restore_settings
 from pipeline.errors import UserError
 from pipeline.settings import Settings, default_settings
-from pipeline.train.checkpointing import migrations
-from pipeline.train.checkpointing.migrations import ADDED_SETTINGS, migrate_settings, restore_settings
 
 # What release caf1492 stored for an empty command line. Never edit this: new fields go into ADDED_SETTINGS.
 FIRST_RELEASE = {
@@ -33,7 +33,7 @@ FIRST_RELEASE = {
 def test_every_setting_has_a_value_for_checkpoints_that_lack_it():
     fields = {field.name for field in dataclasses.fields(Settings)}
     undecided = fields - FIRST_RELEASE.keys() - ADDED_SETTINGS.keys()
-    assert not undecided, f"add {sorted(undecided)} to ADDED_SETTINGS in pipeline/train/checkpointing/migrations.py"
+    assert not undecided, f"add {sorted(undecided)} to ADDED_SETTINGS in pipeline/checkpointing/migrations.py"
     assert migrate_settings(FIRST_RELEASE).keys() == fields, "a field that is removed or renamed needs a migration"
 
 

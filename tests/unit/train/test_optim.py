@@ -26,7 +26,7 @@ PER_EPOCH = 10
 
 def rates(count: int, *, photos: bool = False, **given: object) -> list[float]:
     """Return the first `count` learning rates, with ten updates per epoch."""
-    rate = make_learning_rate(Settings(**given), updates_per_epoch=PER_EPOCH, photos=photos)
+    rate = make_learning_rate(Settings(**given), updates_per_epoch=PER_EPOCH, imagenet_style=photos)
     return [rate(update) for update in range(count)]
 
 

@@ -10,10 +10,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from pipeline.checkpointing import dcp
 from pipeline.cluster.world import join_world
 from pipeline.errors import UserError
 from pipeline.report.training_log import LoggingRankWriter
-from pipeline.train.checkpointing import dcp
 from pipeline.train.output_paths import Output, check_outputs_writable, rank_outputs, rescue_weights
 from pipeline.train.partitioning import balanced_partition
 from pipeline.train.profiling.profile_cache import ProfileCache

@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 import torch
 
-from pipeline.errors import UserError
-from pipeline.settings import Settings, default_settings
-from pipeline.train.checkpointing import dcp
-from pipeline.train.checkpointing.resume import (
+from pipeline.checkpointing import dcp
+from pipeline.checkpointing.resume import (
     MAY_CHANGE,
     MUST_MATCH,
     check_same,
     migrate_checkpoint_values,
     resume_invariants,
 )
+from pipeline.errors import UserError
+from pipeline.settings import Settings, default_settings
 from tests.conftest import thorough
 from tests.helpers.tiny_task import losses, run_here
 from tests.integration.test_jobs import final, heturun

@@ -15,11 +15,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensors.torch import load_file
 
+from pipeline.checkpointing import dcp
 from pipeline.data.epochs import StepSchedule
 from pipeline.errors import UserError
 from pipeline.models.layered import build_whole, load_full_state
 from pipeline.models.mlp import mlp
-from pipeline.train.checkpointing import dcp
 from tests.conftest import thorough
 from tests.helpers.tiny_task import Points, losses, run_here, tiny_settings
 

@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 import torch
+from pipeline.train.compressed_links import compressed
 from torch import nn
 
 import heturun
@@ -19,7 +20,6 @@ from pipeline.models.mlp import mlp
 from pipeline.models.replay.criterion import WeightedMean
 from pipeline.stage.blocks import StageOptions
 from pipeline.sync.compression.activations import ActivationCodec
-from pipeline.train.compressed_links import compressed
 from pipeline.train.plan import Task
 from pipeline.transport.device_wait import DEFAULT_WAITER
 from pipeline.transport.local import local_transports
@@ -37,14 +37,15 @@ def noise(*shape, seed=0):
     return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
 
 
-def ends_of(compression, hosts, model=WIDE, laps=1):
+def ends_of(compression, hosts, model=WIDE, stages_per_worker=1):
     """Return one transport per letter of `hosts`."""
+    ends = local_transports(len(hosts), stages_per_worker=stages_per_worker, timeout_s=30)
     return [
         compressed(
             end, compression, model, device=CPU, waiter=DEFAULT_WAITER,
             peers={worker for worker, other in enumerate(hosts) if other != host},
         )
-        for end, host in zip(local_transports(len(hosts), laps=laps, timeout_s=30), hosts, strict=True)
+        for end, host in zip(ends, hosts, strict=True)
     ]  # fmt: skip
 
 
@@ -134,7 +135,7 @@ def test_memory_formats_are_kept_and_other_views_are_made_dense(compression):
 
 @BOTH
 def test_only_training_messages_between_neighbours_on_two_hosts_are_compressed(compression):
-    ends, x = ends_of(compression, "aab", laps=2), (noise(64, 64),)
+    ends, x = ends_of(compression, "aab", stages_per_worker=2), (noise(64, 64),)
 
     def is_exact(source, to, channel):
         ends[source].send(to, channel, 0, x)
@@ -174,12 +175,12 @@ def changing_batch(microbatch):
     ],
 )
 def test_bf16_equals_a_plain_loop_that_rounds_at_the_boundaries_between_hosts(schedule, hosts, rounded, options):
-    laps = 4 // len(hosts)
+    chunks = 4 // len(hosts)
     job = Job(
-        model=WIDE, counts=(1,) * 4, schedule=schedule, microbatches=4, stages_per_worker=laps, batch=changing_batch,
+        model=WIDE, counts=(1,) * 4, schedule=schedule, microbatches=4, stages_per_worker=chunks, batch=changing_batch,
         options=StageOptions(**options),
     )  # fmt: skip
-    _, state = run_threads(job, ends_of("bf16", hosts, laps=laps))
+    _, state = run_threads(job, ends_of("bf16", hosts, stages_per_worker=chunks))
     reference = Unsplit(job)
     for block in rounded:
         reference.modules[block].register_forward_hook(lambda module, inputs, output: RoundedBothWays.apply(output))

@@ -93,9 +93,11 @@ def run_threads(backend: str) -> list[dict[str, str]]:
     barrier, shared = threading.Barrier(STAGES), {}
     results: list[dict[str, str]] = [{} for _ in range(STAGES)]
 
-    def make(stage: int, *, timeout_s: float = 30.0, oversubscribed: bool = True, laps: int = 1) -> Any:
+    def make(stage: int, *, timeout_s: float = 30.0, oversubscribed: bool = True, stages_per_worker: int = 1) -> Any:
         if barrier.wait(LIMIT_S) == 0:
-            shared["ends"] = local_transports(STAGES, pipeline=4, hosts=HOSTS, laps=laps, timeout_s=timeout_s)
+            shared["ends"] = local_transports(
+                STAGES, pipeline=4, hosts=HOSTS, stages_per_worker=stages_per_worker, timeout_s=timeout_s
+            )
         barrier.wait(LIMIT_S)
         end = shared["ends"][stage]
         barrier.wait(LIMIT_S)

@@ -1,0 +1,247 @@
+"""Write checkpoints in the background, from a snapshot in host memory.
+
+    training thread   make the temporary directory (collective) ── copy the state ── train on
+    writer thread                                                    write the tensors, then stage-N.json
+    that of stage 0                                                  ... wait for all stages ── manifest ── publish
+
+The writer threads use no communicator and no GPU: a stage says that it has finished by removing its file
+stage-N.writing, which works even on a full disk.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import shutil
+import threading
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import dataclass
+from pathlib import Path
+from time import monotonic
+from typing import Any
+
+import psutil
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from pipeline.checkpointing import dcp
+from pipeline.checkpointing.directory import Writer, unfinished_replica_checkpoints
+from pipeline.cluster.cpu_limits import host_memory
+from pipeline.core.cgroups import available_memory
+from pipeline.core.device_thread import DeviceThread
+from pipeline.core.io.atomic_write import describe_write_error, first_line
+from pipeline.errors import UserError
+
+POLL_S = 0.05
+REPLICAS_S = 10.0  # for the other pipelines' own checkpoints, which began earlier and are smaller
+MEMORY_SHARE = 0.5  # of the host's free memory that the snapshots may take
+
+
+class Snapshot:
+    """Host buffers for a copy of some tensors. They are reused, since touching new memory costs more than the copy."""
+
+    def __init__(self) -> None:
+        self._buffers: dict[str, Tensor] = {}
+
+    def missing_bytes(self, tensors: Mapping[str, Tensor]) -> int:
+        """Return the memory that `take` would allocate."""
+        return sum(tensor.nbytes for name, tensor in tensors.items() if not self._has_buffer(name, tensor))
+
+    def take(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return copies that are valid until the next call."""
+        self._buffers = {
+            name: self._buffers[name] if self._has_buffer(name, tensor) else torch.empty_like(tensor, device="cpu")
+            for name, tensor in tensors.items()
+        }
+        return {name: self._buffers[name].copy_(tensor.detach()) for name, tensor in tensors.items()}
+
+    def _has_buffer(self, name: str, tensor: Tensor) -> bool:
+        buffer = self._buffers.get(name)
+        return buffer is not None and (buffer.shape, buffer.dtype) == (tensor.shape, tensor.dtype)
+
+
+def has_memory_for(needed_bytes: int, *, workers: int) -> bool:
+    """Return whether each of this host's `workers` processes could allocate as much, if they are all like this one."""
+    if not needed_bytes:
+        return True
+    # Slurm may enforce its limit without a cgroup; only `host_memory` knows that one.
+    free = min(available_memory(), host_memory() - workers * psutil.Process().memory_info().rss)
+    return bool(workers * needed_bytes <= MEMORY_SHARE * free)
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckpointRequest:
+    """One stage's part of a checkpoint; the attributes are the arguments of `dcp.save`."""
+
+    directory: Path
+    step: int
+    tensors: Mapping[str, Tensor]
+    values: Mapping[str, Any]
+    keep: int
+    group: dist.ProcessGroup | None
+    writer: Callable[[], Writer]
+    ask: Callable[[], object]
+    finite: Collection[str] = ()
+
+    def save(self) -> Path:
+        """Write it in this thread, as `dcp.save` does."""
+        return dcp.save(
+            self.directory,
+            self.step,
+            tensors=self.tensors,
+            values=self.values,
+            keep=self.keep,
+            group=self.group,
+            writer=self.writer,
+            ask=self.ask,
+            finite=self.finite,
+        )
+
+
+class BackgroundWrite:
+    """A checkpoint that a thread writes. Only the first stage learns the outcome.
+
+    Attributes:
+        saved: the published checkpoint; None if there is none, also because this pipeline was declared lost meanwhile.
+        error: why it could not be written.
+    """
+
+    def __init__(self, request: CheckpointRequest, folder: Path, *, timeout_s: float) -> None:
+        group = request.group
+        self._request, self._folder, self._timeout_s = request, folder, timeout_s
+        self._stage, self._stages = (0, 1) if group is None else (dist.get_rank(group), dist.get_world_size(group))
+        self._generation = request.writer().generation if self._stage == 0 else 0
+        self._done, self._cancelled = threading.Event(), threading.Event()
+        self.saved: Path | None = None
+        self.error: Exception | None = None
+
+    @classmethod
+    def start(
+        cls,
+        request: CheckpointRequest,
+        snapshot: Snapshot,
+        *,
+        after: BackgroundWrite | None,
+        workers: int,
+        timeout_s: float,
+    ) -> BackgroundWrite | None:
+        """Copy the state and start the thread; return None if a stage lacks the memory. Called by all stages.
+
+        Args:
+            after: a write that must finish before this one begins.
+            workers: the number of workers on this host.
+
+        Raises:
+            UserError, PeerLost, Fenced: as `dcp.save` raises them before it writes.
+        """
+        folder = dcp.prepare(
+            request.directory,
+            request.step,
+            group=request.group,
+            writer=request.writer,
+            ask=request.ask,
+            able=has_memory_for(snapshot.missing_bytes(request.tensors), workers=workers),
+            on_folder=lambda folder, stage: _writing(folder, stage).touch(),
+        )
+        if folder is None:
+            return None
+        write = cls(request, folder, timeout_s=timeout_s)
+        arguments = (snapshot.take(request.tensors), deepcopy(request.values), after)
+        DeviceThread(target=write._run, args=arguments, name="checkpoint writer").start()
+        return write
+
+    def wait(self, timeout_s: float | None = None) -> bool:
+        """Return whether the thread has finished, waiting at most `timeout_s` for that."""
+        return self._done.wait(timeout_s)
+
+    def cancel(self) -> None:
+        """Keep the checkpoint from being published, unless that has begun."""
+        self._cancelled.set()
+
+    def _run(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any], after: BackgroundWrite | None) -> None:
+        request = self._request
+        try:
+            if after is not None:
+                after.wait()
+            self._write_part(tensors)
+            if self._stage == 0:
+                self.saved = self._commit(values)
+        except (OSError, TypeError, ValueError) as error:
+            if not self._cancelled.is_set() and not self._is_fenced():  # else others may have removed its files
+                self.error = UserError(f"checkpoint {request.directory}, step {request.step}: {first_line(error)}")
+        except Exception as error:  # the training thread raises it
+            self.error = error
+        finally:
+            if self._stage == 0 and self.saved is None:
+                shutil.rmtree(self._folder, ignore_errors=True)
+            self._done.set()
+
+    def _write_part(self, tensors: Mapping[str, Tensor]) -> None:
+        """Write this stage's tensors, and leave their checksums or the error for the first stage."""
+        folder, stage = self._folder, self._stage
+        try:
+            try:
+                result: Any = dcp.write_part(folder, tensors, stage, finite=self._request.finite)
+            except UserError as error:
+                result = str(error)
+            with suppress(OSError):  # the first stage reports a missing result
+                _result(folder, stage).write_text(json.dumps(result), encoding="utf-8")
+        finally:
+            with suppress(OSError):  # the first stage stops waiting after the timeout
+                _writing(folder, stage).unlink()
+
+    def _commit(self, values: Mapping[str, Any]) -> Path | None:
+        request, folder, stages = self._request, self._folder, range(self._stages)
+        if not self._until(lambda: not any(_writing(folder, stage).exists() for stage in stages), self._timeout_s):
+            raise UserError(f"another stage has not written its part within {self._timeout_s:g} s")
+        sums = [_read_result(folder, stage) for stage in stages]
+        # A resume should find the per-replica checkpoints of this step, but can do without those of a stuck pipeline.
+        self._until(
+            lambda: not unfinished_replica_checkpoints(request.directory, request.step, request.writer()), REPLICAS_S
+        )
+        if self._cancelled.is_set() or self._is_fenced():
+            return None
+        return dcp.commit(
+            folder, request.directory, request.step, values=values, sums=sums, writer=request.writer, keep=request.keep
+        )
+
+    def _is_fenced(self) -> bool:
+        """Return whether this pipeline has been declared lost since the snapshot, as far as this process knows."""
+        with suppress(UserError):  # another job holds the lock, which is an error and no fence
+            return self._stage == 0 and self._request.writer().generation != self._generation
+        return False
+
+    def _until(self, done: Callable[[], bool], within_s: float) -> bool:
+        deadline = monotonic() + within_s
+        while not self._cancelled.is_set():  # after that, asking for the writer would take the lock again
+            if done():
+                return True
+            if monotonic() > deadline or self._is_fenced():
+                break
+            self._cancelled.wait(POLL_S)
+        return False
+
+
+def _writing(folder: Path, stage: int) -> Path:
+    return folder / f"stage-{stage}.writing"
+
+
+def _result(folder: Path, stage: int) -> Path:
+    return folder / f"stage-{stage}.json"
+
+
+def _read_result(folder: Path, stage: int) -> dict[str, list[int]]:
+    """Return the checksums of a stage's files, or raise its error; remove the file that held them."""
+    try:
+        result = json.loads(_result(folder, stage).read_text(encoding="utf-8"))
+        _result(folder, stage).unlink()
+    except (OSError, ValueError) as error:
+        cause = error if isinstance(error, OSError) else OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        raise UserError(f"stage {stage} cannot write: {describe_write_error(cause, folder)}") from None
+    if isinstance(result, str):
+        raise UserError(result)
+    return dict(result)

@@ -1,0 +1,479 @@
+"""Checkpoints in the format of torch.distributed.checkpoint, keyed by parameter name so that any partition loads them.
+
+    DIR/step-00000100/   __0_0.distcp  __1_0.distcp  .metadata    one file of tensors per stage, and their index
+                         checkpoint.json                          settings, data position ...; checksums of all files
+
+Every stage writes its tensors independently, into a temporary directory that the first stage has made. The first then
+merges their metadata, checks that it may still write, and renames the directory (`directory.py`), so a kill at any
+moment leaves the last good checkpoint. Tensors are named "model.<parameter>", "optim.<parameter>.<state>" or as the
+caller likes; each stage saves and loads only its own.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import shutil
+import socket
+import warnings
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed.checkpoint import state_dict_loader, state_dict_saver
+from torch.distributed.checkpoint.api import CheckpointException
+from torch.distributed.checkpoint.filesystem import FileSystemWriter
+from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
+
+from pipeline.checkpointing import dcp_metadata
+from pipeline.checkpointing.directory import (
+    VALUES_FILE,
+    Writer,
+    begin,
+    checkpoints,
+    next_number,
+    publish,
+    temporary_writer,
+)
+from pipeline.checkpointing.directory import find_latest as find_latest
+from pipeline.checkpointing.export_metadata import export_metadata
+from pipeline.checkpointing.manifest import Manifest, from_text, to_text
+from pipeline.cluster.json_collectives import gather_values
+from pipeline.core.io.atomic_write import (
+    FileChecksum,
+    atomic_replace,
+    describe_write_error,
+    file_checksum,
+    first_line,
+    write_bytes,
+)
+from pipeline.errors import CoordinatorLost, Fenced, PeerLost, TooFewReplicas, UntrustedMessage, UserError
+
+METADATA_FILE = ".metadata"
+_FORWARDED_ERRORS: Mapping[str, type[Exception]] = {
+    kind.__name__: kind for kind in (CoordinatorLost, Fenced, PeerLost, TooFewReplicas)
+}
+
+_CLEAR: tuple[type[Exception], ...] = (
+    UserError,
+    UntrustedMessage,
+    *_FORWARDED_ERRORS.values(),
+)  # errors whose own message is clear
+
+
+def _nothing() -> None:
+    return None
+
+
+def save(
+    directory: str | Path,
+    step: int,
+    *,
+    tensors: Mapping[str, Tensor],
+    values: Mapping[str, Any],
+    keep: int = 3,
+    group: dist.ProcessGroup | None = None,
+    writer: Callable[[], Writer] = temporary_writer,
+    ask: Callable[[], object] = _nothing,
+    finite: Collection[str] = (),
+) -> Path:
+    """Write one checkpoint and return its path; called by all ranks of `group`, the stages of one pipeline.
+
+    Each rank passes its own `tensors`; a name that several pass is taken from the first. The first rank's `values`
+    (JSON) are stored. Without a group this process writes alone. The run's newest `keep` checkpoints stay.
+
+    Args:
+        writer: returns the writer's identity, or raises `UserError` if another job holds the directory. Called on the
+            first rank, at the start and before publishing. The default assumes that there is no other writer.
+        ask: raises `Fenced` if this pipeline may no longer publish; called by every rank.
+        finite: names of tensors that must be finite for the checkpoint to be written.
+
+    Raises:
+        UserError: the directory cannot be written or is not shared by all hosts, or a tensor is not finite.
+        PeerLost: another rank of the group went away.
+        Fenced: on every rank, if `ask` raised it on one.
+    """
+    ranks = _WriterGroup(group)
+    directory = Path(directory)
+    with ranks.reporting(f"checkpoint {directory}, step {step}"):
+        ranks.each(lambda: _check_finite(tensors, finite))
+        folder = Path(ranks.from_first(lambda: str(_begin(directory, step, writer()))))
+        try:
+            ranks.each(lambda: _check_shared(folder, ranks))
+            sums = ranks.each(lambda: _write_tensors(folder, tensors, ranks.rank))
+            ranks.from_first(
+                lambda: _write_manifest(folder, directory, step, values=values, sums=sums, writer=writer())
+            )
+            ranks.check_all(ask)
+            name: str = ranks.from_first(lambda: _publish(folder, directory, step, writer(), keep=keep))
+        except BaseException as failed:
+            shutil.rmtree(folder, ignore_errors=True)
+            if isinstance(failed, UserError):
+                ranks.check_all(ask)  # if this pipeline was fenced, others may have removed its files
+            raise
+    return directory / name
+
+
+def prepare(
+    directory: Path,
+    step: int,
+    *,
+    group: dist.ProcessGroup | None,
+    writer: Callable[[], Writer],
+    ask: Callable[[], object],
+    able: bool,
+    on_folder: Callable[[Path, int], None],
+) -> Path | None:
+    """Do the collective part of `save` ahead, so that `write_part` and `commit` need no process group.
+
+    Args:
+        able: whether this rank can write without a process group.
+        on_folder: called on every rank with the temporary directory and the stage.
+
+    Returns:
+        The checkpoint's temporary directory, or None unless all ranks are `able`. Raises as `save`.
+    """
+    ranks = _WriterGroup(group)
+    with ranks.reporting(f"checkpoint {directory}, step {step}"):
+        if not all(ranks.each(lambda: able)):
+            return None
+        ranks.check_all(ask)
+        folder = Path(ranks.from_first(lambda: str(_begin(directory, step, writer()))))
+
+        def enter() -> None:
+            _check_shared(folder, ranks)
+            on_folder(folder, ranks.rank)
+
+        try:
+            ranks.each(enter)
+        except BaseException:
+            shutil.rmtree(folder, ignore_errors=True)
+            raise
+    return folder
+
+
+def write_part(
+    folder: Path, tensors: Mapping[str, Tensor], stage: int, *, finite: Collection[str]
+) -> dict[str, FileChecksum]:
+    """Write one stage's host tensors without touching a GPU, and return its files' checksums; raises `UserError`."""
+    _check_finite(tensors, finite)
+    return _write_tensors(folder, tensors, stage, per_thread_copy_ahead=0)  # copying ahead opens a CUDA stream
+
+
+def commit(
+    folder: Path,
+    directory: Path,
+    step: int,
+    *,
+    values: Mapping[str, Any],
+    sums: Sequence[Mapping[str, Sequence[int]]],
+    writer: Callable[[], Writer],
+    keep: int,
+) -> Path:
+    """Publish a checkpoint whose parts, with the checksums `sums`, have all been written; raises `UserError`."""
+    _write_manifest(folder, directory, step, values=values, sums=sums, writer=writer())
+    return directory / _publish(folder, directory, step, writer(), keep=keep)
+
+
+def latest(directory: str | Path) -> Path:
+    """Return the newest complete checkpoint in a directory; raises `UserError` if there is none."""
+    if not Path(directory).is_dir():
+        raise UserError(f"--resume {directory}: there is no such folder")
+    found = find_latest(directory)
+    if found is None:
+        raise UserError(f"--resume {directory}: there is no complete checkpoint in it (a folder step-N)")
+    return found
+
+
+def read_values(checkpoint: str | Path) -> dict[str, Any]:
+    """Return the values that `save` was given, and "step"; raises `UserError` if the file is absent or damaged."""
+    manifest = _read_manifest(Path(checkpoint))
+    return {**manifest.values, "step": manifest.step}
+
+
+def read_shapes(checkpoint: str | Path) -> dict[str, torch.Size]:
+    """Return the shape of every tensor in a checkpoint, by name."""
+    return dcp_metadata.shapes(_read_metadata(Path(checkpoint)))
+
+
+def read_dtypes(checkpoint: str | Path) -> dict[str, torch.dtype]:
+    """Return the dtype of every tensor in a checkpoint, by name."""
+    stored = _read_metadata(Path(checkpoint)).state_dict_metadata
+    return {name: item.properties.dtype for name, item in stored.items() if isinstance(item, TensorStorageMetadata)}
+
+
+def load(checkpoint: str | Path, wanted: Mapping[str, Tensor]) -> None:
+    """Fill the `wanted` tensors by name, wherever they lie; every rank calls it for itself, no process group needed.
+
+    Raises:
+        UserError: a name is absent, a shape differs, or a file is absent or damaged; one line names it.
+    """
+    checkpoint = Path(checkpoint)
+    stored = _read_metadata(checkpoint)
+    _check_wanted(checkpoint, stored, wanted)
+    _check_files(checkpoint, {info.relative_path for info in _infos(stored, wanted)})
+    with _reading(checkpoint):
+        state_dict_loader.load(
+            {name: tensor.detach() for name, tensor in wanted.items()},
+            storage_reader=dcp_metadata.SafeReader(checkpoint, stored),
+            no_dist=True,
+        )
+
+
+def read_weights(checkpoint: str | Path, *, prefix: str = "model.") -> dict[str, Tensor]:
+    """Return the weights of all stages of a checkpoint under the model's own names; tied ones may come only once.
+
+    Raises:
+        UserError: the checkpoint is damaged.
+    """
+    stored = _read_metadata(Path(checkpoint)).state_dict_metadata
+    tensors = {
+        name: torch.empty(item.size, dtype=item.properties.dtype)
+        for name, item in stored.items()
+        if name.startswith(prefix) and isinstance(item, TensorStorageMetadata)
+    }
+    load(checkpoint, tensors)
+    return {name.removeprefix(prefix): tensor for name, tensor in tensors.items()}
+
+
+def export(
+    checkpoint: str | Path,
+    path: str | Path,
+    *,
+    prefix: str = "model.",
+    ties: Mapping[str, str] | None = None,
+) -> None:
+    """Write the weights of a checkpoint, from whatever stages, as one safetensors file with the model's own names.
+
+    `ties` maps each further name of a tied weight to the name under which it was saved: all are written. The default
+    is what the checkpoint's values say under "ties".
+
+    Raises:
+        UserError: the checkpoint is damaged, or the file cannot be written.
+    """
+    from safetensors.torch import save_file
+
+    named, values = read_weights(checkpoint, prefix=prefix), read_values(checkpoint)
+    for borrower, owner in (values.get("ties", {}) if ties is None else ties).items():
+        named[borrower] = named[owner].clone()
+    with atomic_replace(f"--export {path}", Path(path)) as unfinished:
+        save_file(named, unfinished, metadata=export_metadata(values.get("settings", {})))
+
+
+class _WriterGroup:
+    """The ranks that write together: each step either succeeds on all of them or raises the same error on all."""
+
+    def __init__(self, group: dist.ProcessGroup | None) -> None:
+        self.group = group
+        self.rank = 0 if group is None else dist.get_rank(group)
+        self.is_first = self.rank == 0
+        self._what = ""
+
+    @contextmanager
+    def reporting(self, what: str) -> Iterator[None]:
+        """Turn a broken connection into a `PeerLost` that says `what` was being done."""
+        self._what = what
+        try:
+            yield
+        except _CLEAR:
+            raise
+        except RuntimeError as error:
+            if self.group is None:
+                raise
+            raise PeerLost(f"{what}: another stage went away ({first_line(error)})") from error
+
+    def each(self, act: Callable[[], Any]) -> list[Any]:
+        """Call `act` on every rank, and return all results, passed through JSON, in rank order."""
+        outcome: Any
+        try:
+            outcome = ["done", act()]
+        except tuple(_FORWARDED_ERRORS.values()) as error:
+            outcome = [type(error).__name__, str(error)]
+        except (OSError, UserError, TypeError, ValueError) as error:
+            # not an OS error: a peer did not arrive in time
+            if isinstance(error, TimeoutError) and error.errno is None:
+                outcome = [PeerLost.__name__, str(error)]
+            else:
+                outcome = UserError(f"{self._what}: {first_line(error)}")
+        everyone = gather_values(outcome, self.group)
+        for kind, text in everyone:
+            if kind in _FORWARDED_ERRORS:
+                raise _FORWARDED_ERRORS[kind](text)
+        return [result for _, result in everyone]
+
+    def check_all(self, ask: Callable[[], object]) -> None:
+        """Call `ask` on every rank; if it raises on one, raise on all."""
+
+        def asked() -> None:
+            ask()
+
+        self.each(asked)
+
+    def from_first(self, act: Callable[[], Any]) -> Any:
+        """Call `act` on the first rank, and return its result on all."""
+        return self.each(act if self.is_first else _nothing)[0]
+
+
+def _check_finite(tensors: Mapping[str, Tensor], names: Collection[str]) -> None:
+    """Raise `UserError` if one of the named tensors is not finite."""
+    for name in names:
+        tensor = tensors.get(name)
+        if tensor is not None and not bool(torch.isfinite(tensor.detach()).all()):
+            raise UserError(f"{name} has values that are not finite; the last good weights are kept")
+
+
+def _begin(directory: Path, step: int, writer: Writer) -> Path:
+    try:
+        return begin(directory, step, writer)
+    except OSError as error:
+        raise UserError(describe_write_error(error, directory)) from error
+
+
+def _check_shared(folder: Path, ranks: _WriterGroup) -> None:
+    if not folder.is_dir():
+        raise UserError(
+            f"host {socket.gethostname()} (stage {ranks.rank}) does not see the folder that stage 0 made; "
+            "put --checkpoint on a file system that all hosts share"
+        )
+
+
+def _write_tensors(folder: Path, tensors: Mapping[str, Tensor], stage: int, **options: Any) -> dict[str, FileChecksum]:
+    """Write this stage's tensors and metadata independently of the others; return the checksums of its files."""
+    stage_dir = folder / f"stage-{stage}"
+    detached = {name: tensor.detach() for name, tensor in tensors.items()}
+    try:
+        with _quiet():
+            files = FileSystemWriter(stage_dir, sync_files=True, **options)
+            state_dict_saver.save(detached, storage_writer=files, no_dist=True)
+        sums = {}
+        for path in list(stage_dir.glob("*.distcp")):
+            name = dcp_metadata.file_of(stage, path.name)
+            os.rename(path, folder / name)
+            sums[name] = file_checksum(folder / name)
+    # CheckpointException is no Exception, and its message is a page long
+    except (CheckpointException, OSError) as failed:
+        error = next(iter(failed.failures.values()))[0] if isinstance(failed, CheckpointException) else failed
+        why = describe_write_error(error, folder, needed_bytes=sum(tensor.nbytes for tensor in detached.values()))
+        raise UserError(f"stage {stage} cannot write: {why}") from None
+    return sums
+
+
+def _write_manifest(
+    folder: Path,
+    directory: Path,
+    step: int,
+    *,
+    values: Mapping[str, Any],
+    sums: Sequence[Mapping[str, Sequence[int]]],
+    writer: Writer,
+) -> None:
+    """Merge the stages' metadata, and write the manifest."""
+    files = {name: FileChecksum(*pair) for part in sums for name, pair in part.items()}
+    for name, file_sum in files.items():
+        path = folder / name
+        if not path.is_file() or path.stat().st_size != file_sum.size:
+            raise UserError(f"{name} of another host is not here; put --checkpoint on a file system all hosts share")
+    lists = {
+        stage: dcp_metadata.read_metadata_file(folder / f"stage-{stage}" / METADATA_FILE) for stage in range(len(sums))
+    }
+    try:
+        write_bytes(folder / METADATA_FILE, dcp_metadata.serialize_metadata(dcp_metadata.merge(lists)))
+        for stage in lists:
+            shutil.rmtree(folder / f"stage-{stage}")
+        files[METADATA_FILE] = file_checksum(folder / METADATA_FILE)
+        manifest = Manifest(step, dict(values), files, writer.run, writer.job, next_number(directory))
+        write_bytes(folder / VALUES_FILE, to_text(manifest).encode())
+    except OSError as error:
+        raise UserError(describe_write_error(error, folder)) from error
+
+
+def _publish(folder: Path, directory: Path, step: int, writer: Writer, *, keep: int) -> str:
+    try:
+        return publish(folder, directory, step, writer, keep=keep)
+    except OSError as error:
+        raise UserError(describe_write_error(error, directory)) from error
+
+
+def _read_manifest(checkpoint: Path) -> Manifest:
+    try:
+        return from_text((checkpoint / VALUES_FILE).read_bytes())
+    except OSError as error:
+        raise UserError(f"checkpoint {checkpoint}: {VALUES_FILE} cannot be read ({error.strerror})") from None
+    except ValueError as error:
+        raise UserError(f"checkpoint {checkpoint}: {VALUES_FILE} {error}; {_remedy(checkpoint)}") from None
+
+
+def _read_metadata(checkpoint: Path) -> Metadata:
+    _check_files(checkpoint, {METADATA_FILE})
+    try:
+        return dcp_metadata.read_metadata_file(checkpoint / METADATA_FILE)
+    except OSError as error:
+        raise UserError(f"checkpoint {checkpoint}: {METADATA_FILE} cannot be read ({error.strerror})") from None
+    except ValueError as error:
+        raise UserError(f"checkpoint {checkpoint}: {METADATA_FILE} is refused: {error}") from None
+
+
+def _check_wanted(checkpoint: Path, tensors: Metadata, wanted: Mapping[str, Tensor]) -> None:
+    for name, tensor in wanted.items():
+        stored = tensors.state_dict_metadata.get(name)
+        if not isinstance(stored, TensorStorageMetadata):
+            raise UserError(
+                f"checkpoint {checkpoint}: {name} is not in it; was it written by another model or optimizer?"
+            )
+        if stored.size != tensor.shape:
+            raise UserError(
+                f"checkpoint {checkpoint}: {name} has shape {tuple(stored.size)}, this run needs "
+                f"{tuple(tensor.shape)}; was it written with another model, data set or option?"
+            )
+
+
+def _check_files(checkpoint: Path, names: set[str]) -> None:
+    files = _read_manifest(checkpoint).files
+    for name in sorted(names):
+        path = checkpoint / name
+        try:
+            found = file_checksum(path)
+        except OSError as error:
+            raise UserError(
+                f"checkpoint {checkpoint}: {name} cannot be read ({error.strerror}); {_remedy(checkpoint)}"
+            ) from None
+        if name not in files or found != files[name]:
+            raise UserError(f"checkpoint {checkpoint}: {name} is damaged; {_remedy(checkpoint)}")
+
+
+def _infos(tensors: Metadata, wanted: Mapping[str, Tensor]) -> Iterator[Any]:
+    return (info for index, info in tensors.storage_data.items() if index.fqn in wanted)
+
+
+def _remedy(checkpoint: Path) -> str:
+    others = [path.name for path in checkpoints(checkpoint.parent) if path.name != checkpoint.name]
+    return (
+        f"--resume {checkpoint.parent / others[-1]} instead"
+        if others
+        else "there is no other checkpoint in that directory"
+    )
+
+
+@contextmanager
+def _reading(checkpoint: Path) -> Iterator[None]:
+    try:
+        with _quiet():
+            yield
+    except CheckpointException as failed:
+        error, _ = next(iter(failed.failures.values()))
+        raise UserError(f"checkpoint {checkpoint}: cannot be read: {first_line(error)}") from None
+    except (OSError, EOFError, RuntimeError, pickle.UnpicklingError) as error:
+        raise UserError(f"checkpoint {checkpoint}: cannot be read: {first_line(error)}") from None
+
+
+@contextmanager
+def _quiet() -> Iterator[None]:
+    """Suppress DCP's warnings about running without a process group."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", module=r"torch\.distributed")
+        warnings.filterwarnings("ignore", message=r"torch\.distributed is disabled")
+        yield

@@ -1,0 +1,181 @@
+"""Read, validate and merge the `.metadata` files of torch.distributed.checkpoint, which say where each tensor is.
+
+    metadata of stage 0 ──┐
+    metadata of stage 1 ──┼──► one file, which torch's own reader accepts too
+    metadata of stage 2 ──┘
+
+torch writes the file as a pickle, which can run arbitrary code. It is read here by an unpickler that allows only the
+few classes that it needs, and the result is validated before use.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import pickle
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.distributed.checkpoint import filesystem, metadata
+from torch.distributed.checkpoint.filesystem import FileSystemReader
+from torch.distributed.checkpoint.metadata import BytesStorageMetadata, Metadata, StorageMeta, TensorStorageMetadata
+from typing_extensions import override
+
+_LAYOUTS = {str(layout): layout for layout in (torch.strided, torch.sparse_coo)}
+
+
+def _layout(name: str) -> torch.layout:
+    return _LAYOUTS[name]
+
+
+def _no_path(*parts: str) -> None:
+    """Stand in for the path at which the metadata was first written, which is not needed."""
+
+
+_CLASSES = (
+    "BytesStorageMetadata", "ChunkStorageMetadata", "Metadata", "MetadataIndex", "StorageMeta", "TensorProperties",
+    "TensorStorageMetadata", "_MEM_FORMAT_ENCODING",
+)  # fmt: skip
+_KNOWN: Mapping[tuple[str, str], Any] = {
+    **{(metadata.__name__, name): getattr(metadata, name) for name in _CLASSES},
+    (filesystem.__name__, "_StorageInfo"): filesystem._StorageInfo,
+    **{("torch", name): found for name, found in vars(torch).items() if isinstance(found, torch.dtype)},
+    ("torch", "Size"): torch.Size,
+    ("torch.serialization", "_get_layout"): _layout,
+    ("pathlib", "PosixPath"): _no_path,
+    ("pathlib._local", "PosixPath"): _no_path,
+}
+
+
+class _Unpickler(pickle.Unpickler):
+    @override
+    def find_class(self, module: str, name: str) -> Any:
+        try:
+            return _KNOWN[module, name]
+        except KeyError:
+            raise pickle.UnpicklingError(f"it names {module}.{name}, which no list of tensors needs") from None
+
+
+class SafeReader(FileSystemReader):
+    """torch's tensor reader, with metadata that `read_metadata_file` has loaded."""
+
+    def __init__(self, folder: Path, tensors: Metadata) -> None:
+        super().__init__(folder)
+        self._tensors = tensors
+
+    @override
+    def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
+        return self._tensors
+
+
+def read_metadata_file(path: Path) -> Metadata:
+    """Load and validate a metadata file without running any code from it.
+
+    Raises:
+        OSError: the file cannot be read.
+        ValueError: it is not valid metadata.
+    """
+    with open(path, "rb") as file:
+        try:
+            found = _Unpickler(file).load()
+        except OSError:
+            raise
+        except Exception as error:  # a damaged pickle can raise anything
+            raise ValueError(f"it is no list of tensors: {' '.join(str(error).split())[:200]}") from None
+    problem = _find_problem(found)
+    if problem is not None:
+        raise ValueError(f"it is no list of tensors: {problem}")
+    found.storage_meta = StorageMeta()
+    tensors: Metadata = found
+    return tensors
+
+
+def serialize_metadata(tensors: Metadata) -> bytes:
+    """Return the bytes of a metadata file that both torch and `read_metadata_file` can read."""
+    return pickle.dumps(tensors)
+
+
+def merge(by_stage: Mapping[int, Metadata]) -> Metadata:
+    """Merge the stages' metadata; a tensor that several stages have is taken from the first.
+
+    Each stage wrote alone and so used the same file names, which `file_of` makes unique.
+    """
+    whole = Metadata(state_dict_metadata={}, planner_data={}, storage_data={}, storage_meta=StorageMeta())
+    for stage, tensors in sorted(by_stage.items()):
+        new = tensors.state_dict_metadata.keys() - whole.state_dict_metadata.keys()
+        whole.state_dict_metadata |= {name: tensors.state_dict_metadata[name] for name in sorted(new)}
+        whole.planner_data |= {name: path for name, path in (tensors.planner_data or {}).items() if name in new}
+        whole.storage_data |= {
+            index: dataclasses.replace(info, relative_path=file_of(stage, info.relative_path))
+            for index, info in tensors.storage_data.items()
+            if index.fqn in new
+        }
+        whole.version = tensors.version
+    return whole
+
+
+def file_of(stage: int, name: str) -> str:
+    """Return the name, in the merged checkpoint, of a file that `stage` wrote.
+
+    >>> file_of(2, "__0_3.distcp")
+    '__2_3.distcp'
+    """
+    return f"__{stage}_{name.rpartition('_')[2]}"
+
+
+def shapes(tensors: Metadata) -> dict[str, torch.Size]:
+    """Return the shape of every tensor, by name."""
+    stored = tensors.state_dict_metadata
+    return {name: item.size for name, item in stored.items() if isinstance(item, TensorStorageMetadata)}
+
+
+def _find_problem(found: Any) -> str | None:
+    """Return what is invalid in unpickled metadata, or None; every field that is used later is checked."""
+    if not isinstance(found, Metadata):
+        return f"it holds a {type(found).__name__}"
+    stored, places = (getattr(found, name, None) for name in ("state_dict_metadata", "storage_data"))
+    if not isinstance(stored, dict) or not isinstance(places, dict):
+        return "it does not say which tensors there are, and where"
+    if not isinstance(getattr(found, "planner_data", None), dict | None):
+        return "the names of its tensors make no sense"
+    for name, item in stored.items():
+        if not isinstance(name, str) or not _is_item(item):
+            return f"{name!r:.60} is not described as a tensor is"
+    for index, info in places.items():
+        if not _is_place(index, info):
+            return f"a tensor lies at {info!r:.100}, which is no place in a file beside it"
+    return None
+
+
+def _is_item(item: Any) -> bool:
+    if isinstance(item, BytesStorageMetadata):
+        return True
+    return (
+        isinstance(item, TensorStorageMetadata)
+        and isinstance(getattr(item, "size", None), torch.Size)
+        and isinstance(getattr(item, "properties", None), metadata.TensorProperties)
+        and isinstance(getattr(item.properties, "dtype", None), torch.dtype)
+        and isinstance(getattr(item, "chunks", None), list)
+        and all(_is_chunk(chunk) for chunk in item.chunks)
+    )
+
+
+def _is_chunk(chunk: Any) -> bool:
+    return isinstance(chunk, metadata.ChunkStorageMetadata) and all(
+        isinstance(getattr(chunk, name, None), torch.Size) for name in ("offsets", "sizes")
+    )
+
+
+def _is_place(index: Any, info: Any) -> bool:
+    if not isinstance(index, metadata.MetadataIndex) or not isinstance(info, filesystem._StorageInfo):
+        return False
+    fqn, path = getattr(index, "fqn", None), getattr(info, "relative_path", None)
+    numbers = getattr(info, "offset", None), getattr(info, "length", None)
+    return (
+        isinstance(fqn, str)
+        and isinstance(path, str)
+        and path == Path(path).name not in ("", "..")  # a file in the checkpoint's directory, and nowhere else
+        and all(isinstance(number, int) and number >= 0 for number in numbers)
+        and not getattr(info, "transform_descriptors", None)
+    )

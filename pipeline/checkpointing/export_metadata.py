@@ -1,0 +1,63 @@
+"""What describes exported weights: their safetensors metadata, and transformers' config.json."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from pipeline.checkpointing.migrations import migrate_settings
+from pipeline.core.io.atomic_write import atomic_replace
+from pipeline.core.log import get_logger
+from pipeline.models.bert_config import shape_of
+from pipeline.models.config import ModelConfig
+from pipeline.models.layered import LayeredModel
+from pipeline.models.registry import find_model
+
+logger = get_logger(__name__)
+
+GOOGLENET = "mxnet-googlenet"  # its exports record the pooling, see `googlenet_pooling.py`
+METADATA = {"format": "pt"}  # of every export; transformers looks for it
+
+
+def export_metadata(stored_settings: Mapping[str, Any]) -> dict[str, str]:
+    """Return the safetensors metadata for the weights of a run with these settings."""
+    if stored_settings.get("model") != GOOGLENET:
+        return dict(METADATA)
+    return METADATA | {"pooling": migrate_settings(stored_settings)["pooling"] or "floor"}
+
+
+def transformers_config(model: LayeredModel, settings: ModelConfig | None = None) -> dict[str, Any]:
+    """Return the config.json of our BERT, with the dropout rates of `settings`; empty for other models."""
+    if model.config.get("model_type") != "bert":
+        return {}
+    is_built_in = settings is not None and settings.task == "bert" and find_model(settings.model) is not None
+    shape = asdict(shape_of(settings.model, settings.bert_config)) if settings and is_built_in else {}
+    return {"architectures": ["BertForPreTraining"], **shape, **model.config, "tie_word_embeddings": bool(model.ties)}
+
+
+def write_config(config: Mapping[str, Any], weights: Path) -> None:
+    """Write a model's config.json beside its weights, if it has one.
+
+    A different config.json is replaced only if it is a transformers config, and the weights are the file that it
+    describes, model.safetensors.
+
+    Raises:
+        UserError: it cannot be written.
+    """
+    if not config:
+        return
+    path, existing = weights.with_name("config.json"), None
+    with suppress(OSError, ValueError):
+        existing = json.loads(path.read_text())
+    if existing == config:
+        return
+    is_outdated = weights.name == "model.safetensors" and isinstance(existing, dict) and "model_type" in existing
+    if path.exists() and not is_outdated:
+        logger.warning(f"warning: {path} belongs to something else and was kept; export into another directory")
+        return
+    with atomic_replace(f"export to {path}", path) as unfinished:
+        unfinished.write_text(json.dumps(dict(config), indent=2) + "\n")

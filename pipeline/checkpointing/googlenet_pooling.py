@@ -1,0 +1,63 @@
+"""Run mxnet-googlenet with the pooling that its weights were trained with.
+
+MXNet's max pooling rounds the output size down ("floor"); release 1cac1df rounded it up ("ceil"). Names and shapes of
+the weights are the same, so the pooling is recorded beside them: in a checkpoint's settings, an export's metadata and
+our PREFIX-symbol.json. A file of ours without that record is from release 1cac1df.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from pipeline.checkpointing.export_metadata import GOOGLENET, METADATA, export_metadata
+from pipeline.checkpointing.pretrained import open_source
+from pipeline.checkpointing.resume import ResumeState
+from pipeline.core.io.safe_parse import parse_json
+from pipeline.core.log import get_logger
+from pipeline.models.layered import LayeredModel
+from pipeline.settings import Settings
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+
+def with_trained_pooling(
+    settings: Settings, model: LayeredModel, resume: ResumeState | None
+) -> tuple[Settings, LayeredModel]:
+    """Return settings and model with the pooling of --pooling, else of the checkpoint or of --init.
+
+    Raises:
+        UserError: --init cannot be read.
+    """
+    if settings.model != GOOGLENET:
+        return settings, model
+    pooling = settings.pooling
+    if pooling is None and resume is not None:
+        pooling = resume.settings.get("pooling")
+    elif pooling is None and settings.init is not None:
+        pooling = _pooling_of_initial(settings.init)
+    if pooling != "ceil":
+        return settings, model
+    from pipeline.models.mxnet.inception import with_ceil_pooling  # imports torchvision
+
+    if settings.pooling is None:
+        logger.info("these weights were trained with max pooling that rounds up, unlike MXNet's: using --pooling ceil")
+    return replace(settings, pooling=pooling), with_ceil_pooling(model)
+
+
+def _pooling_of_initial(path: str) -> str | None:
+    source = open_source(path)
+    if source.format == "mxnet":
+        return _pooling_of_params(path)
+    metadata = export_metadata(source.metadata) if source.format == "checkpoint" else source.metadata
+    return "ceil" if metadata == METADATA else metadata.get("pooling")
+
+
+def _pooling_of_params(path: str) -> str | None:
+    """Return what our description beside PREFIX-EPOCH.params says; None beside MXNet's graph, or without either."""
+    try:
+        found = parse_json(Path(f"{path.rpartition('-')[0]}-symbol.json").read_bytes())
+    except (OSError, ValueError):
+        return None
+    ours = found.get("heturun") if isinstance(found, dict) else None
+    return str(ours.get("pooling", "ceil")) if isinstance(ours, dict) else None

@@ -1,0 +1,243 @@
+"""Find the checkpoint that a run resumes, and check that the run may continue from it.
+
+    checkpoint.json     settings, number of training samples     compared with this run's
+                        position: epoch, samples done in it      the rest of that epoch is batched again
+                        updates                                  counting continues; the learning rate follows the epoch
+
+`MUST_MATCH` and `MAY_CHANGE` generate a table of the manual. Options in neither may change, and apply from then on.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Any
+
+from pipeline.checkpointing.migrations import migrate_settings
+from pipeline.data.epochs import DataPosition
+from pipeline.data.sampler import TrainSampler
+from pipeline.errors import UserError
+from pipeline.models.bert_config import read_shape, shape_of
+from pipeline.settings import Settings, default_settings, option
+
+WEIGHTS = "its weights"
+MUST_MATCH: Mapping[str, str] = MappingProxyType(  # field of Settings -> the part of a checkpoint that depends on it
+    {
+        "task": WEIGHTS,
+        "model": WEIGHTS,
+        "norm": WEIGHTS,
+        "bert_config": WEIGHTS,
+        "untied": WEIGHTS,
+        "optimizer": "its optimiser state",
+        "dataset": "its position in the data",
+        "sequence_length": "its position in the data",
+        "batch_size": "its position in the data",
+        "seed": "its position in the data",
+    }
+)
+MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the effect of a change
+    {
+        (
+            "placement",
+            "partition",
+        ): "stages find their weights by name; the rest of the current epoch is divided among the new pipelines",
+        ("epochs", "max_steps"): "the learning rate follows the new schedule, from the epoch that was reached",
+        ("pipeline", "microbatches", "accumulate"): "they apply from the next batch",
+        (
+            "learning_rate",
+            "lr_schedule",
+            "momentum",
+            "weight_decay",
+        ): "these and the other optimiser options apply from then on; without momentum, the stored one is dropped. "
+        "`--learning-rate`, `--momentum` and `--momentum-order` keep the checkpoint's value unless given",
+        ("norm_rule",): "unless it is given, a run that was started with the exact rule keeps it",
+        ("amp",): "only fp16 has a loss scale: it is dropped otherwise, and reinitialised if none is stored",
+        (
+            "sync",
+            "preduce",
+            "adpsgd",
+            "local_sgd",
+            "outer",
+        ): "the new synchroniser loads the state that it recognises; `--initial-steps` count from the run's start",
+        (
+            "data",
+            "image_size",
+            "vocab",
+        ): "if the number of training samples stays the same; [other samples](#other-data) give a warning",
+    }
+)
+
+
+@dataclass(frozen=True)
+class ResumeState:
+    """The checkpoint that a run resumes, with its position in the data and its number of updates.
+
+    Attributes:
+        damaged: the checkpoints that were passed over, which the job sets aside.
+    """
+
+    folder: str
+    position: DataPosition
+    updates: int
+    settings: Mapping[str, Any] = dataclasses.field(default_factory=dict, compare=False)  # the stored ones, migrated
+    damaged: tuple[str, ...] = ()
+
+    def to_values(self) -> dict[str, Any]:
+        return {
+            "folder": self.folder,
+            "position": list(self.position),
+            "updates": self.updates,
+            "settings": dict(self.settings),
+            "damaged": list(self.damaged),
+        }
+
+    @classmethod
+    def from_values(cls, values: Mapping[str, Any]) -> ResumeState:
+        position, damaged = DataPosition(*values["position"]), tuple(values.get("damaged", ()))
+        return cls(values["folder"], position, values["updates"], values.get("settings", {}), damaged)
+
+
+def find_resume_state(
+    directory: str, settings: Settings, *, samples: int | None, pipelines: int | None = None
+) -> ResumeState:
+    """Return the newest checkpoint in `directory`, if this run may resume it.
+
+    Args:
+        samples: the size of the training set; None for an evaluation, where only the weights have to fit.
+        pipelines: this run's, if they are known.
+
+    Raises:
+        UserError: there is no checkpoint, or it is of another model, optimiser or data set.
+    """
+    from pipeline.checkpointing import dcp  # slow to import
+
+    folder = dcp.latest(directory)
+    values = migrate_checkpoint_values(dcp.read_values(folder))
+    check_same(values, settings, samples=samples, folder=str(folder), pipelines=pipelines)
+    return ResumeState(str(folder), DataPosition(**values["position"]), values["updates"], values["settings"])
+
+
+def checkpoint_settings(directory: str) -> dict[str, Any]:
+    """Return the settings of the newest checkpoint in `directory`, migrated to today's fields.
+
+    Raises:
+        UserError: there is no readable checkpoint.
+    """
+    from pipeline.checkpointing import dcp
+
+    return migrate_settings(dcp.read_values(dcp.latest(directory))["settings"])
+
+
+def checkpoint_partition(directory: str) -> tuple[tuple[int, ...], dict[str, Any]]:
+    """Return the blocks per stage of the newest checkpoint in `directory`, if it records them, and its settings.
+
+    Raises:
+        UserError: there is no readable checkpoint.
+    """
+    from pipeline.checkpointing import dcp
+
+    values = dcp.read_values(dcp.latest(directory))
+    return tuple(values.get("partition", ())), migrate_settings(values["settings"])
+
+
+def resume_invariants(settings: Settings) -> dict[str, Any]:
+    """Return the values of `MUST_MATCH`, normalised so that an explicit default equals an omitted option."""
+    values = {name: getattr(settings, name) for name in MUST_MATCH}
+    if settings.task == "bert":
+        values["bert_config"] = dataclasses.asdict(shape_of(settings.model, settings.bert_config))
+    return values
+
+
+def check_same(
+    values: Mapping[str, Any], settings: Settings, *, samples: int | None, folder: str, pipelines: int | None = None
+) -> None:
+    """Raise `UserError` unless a run with these settings and `samples` may resume a checkpoint with these `values`."""
+    was, now = values["same"], resume_invariants(settings)
+    if settings.batch_sizes or values.get("settings", {}).get("batch_sizes"):
+        now["batch_size"] = was["batch_size"]  # only the sum must match
+        if samples is not None:
+            _check_same_global_batch(values, settings, folder=folder, pipelines=pipelines)
+    for name, meaning in MUST_MATCH.items():
+        matters = samples is not None or meaning == WEIGHTS
+        if matters and name in was and was[name] != now[name]:
+            only_weights = "" if meaning == WEIGHTS else ", or --init to load the weights only"
+            raise UserError(
+                f"{folder} was written with {option(name)} {_shown(was[name])}, this run has {_shown(now[name])}, "
+                f"which does not fit {meaning}; give the same value{only_weights}"
+            )
+    if samples is not None and values["samples"] != samples:
+        raise UserError(
+            f"{folder} was written over {values['samples']} training samples, this run has {samples}; "
+            "give the same data, or --init to load the weights only"
+        )
+
+
+def _check_same_global_batch(
+    values: Mapping[str, Any], settings: Settings, *, folder: str, pipelines: int | None
+) -> None:
+    stored = values["settings"]
+    sizes = stored["batch_sizes"] or [stored["batch_size"]] * values.get("data", values)["pipelines"]
+    pipelines = len(settings.batch_sizes) if settings.batch_sizes else pipelines
+    if pipelines is not None and (total := settings.global_batch_size(pipelines)) != sum(sizes):
+        raise UserError(
+            f"{folder} was written with --batch-size {','.join(map(str, sizes))}, {sum(sizes)} samples in all, this "
+            f"run has {total}; give sizes with the same sum, or --init to load the weights only"
+        )
+
+
+def _shown(value: Any) -> str:
+    if isinstance(value, dict):
+        shape = default_shape()
+        return ", ".join(f"{name} {each}" for name, each in value.items() if each != shape.get(name)) or "bert-base's"
+    return str(value)
+
+
+def default_shape() -> dict[str, Any]:
+    """Return bert-base's configuration; messages show only the differences from it."""
+    return dataclasses.asdict(read_shape(default_settings("bert").model))
+
+
+def migrate_checkpoint_values(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of a checkpoint of any release in today's form, with its settings migrated."""
+    settings = migrate_settings(values["settings"])
+    if "position" not in values:
+        values = _from_first_release(values, settings)
+    states = {name: state for name, state in values["states"].items() if name != "mixing"}  # follows from the position
+    same = {name: settings[name] for name in MUST_MATCH if name != "bert_config"} | values["same"]
+    return {**values, "settings": settings, "states": states, "same": same}
+
+
+def _from_first_release(values: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert the values of release caf1492, which counted batches instead of samples and had no named states."""
+    data, batch_size = values["data"], settings["batch_size"]
+    microbatches = settings["microbatches"] or (min(4, batch_size) if settings["pipeline"] in ("gpipe", "1f1b") else 1)
+    plan = TrainSampler(
+        size=data["samples"], batch_size=batch_size, pipelines=data["pipelines"], microbatches=microbatches
+    )
+    skipped = values.get("skipped", 0)
+    states = {"updates": {"made": values["updates"] - skipped, "skipped": skipped}}
+    if settings["amp"] == "fp16" and "scaler" in values:
+        states["loss scale"] = dict(zip(("scale", "good_steps"), values["scaler"], strict=True))
+    return {
+        "states": states,
+        **values,
+        "position": plan.position(values["batches"])._asdict(),
+        "samples": data["samples"],
+        "same": {},
+    }
+
+
+def table_as_markdown() -> str:
+    """Return the manual's table of the options that must match, and that may change, at a resume."""
+    rows = ["| at a resume | |", "|---|---|"]
+    kept: dict[str, list[str]] = {}
+    for name, meaning in MUST_MATCH.items():
+        if name != "task":
+            kept.setdefault(meaning, []).append(f"`{option(name)}`")
+    rows += [f"| {', '.join(names)} | must match: {meaning} would not fit |" for meaning, names in kept.items()]
+    rows += [
+        f"| {', '.join(f'`{option(n)}`' for n in names)} | may change: {what} |" for names, what in MAY_CHANGE.items()
+    ]
+    return "\n".join(rows)

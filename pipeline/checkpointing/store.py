@@ -1,0 +1,313 @@
+"""The --checkpoint directory of a run: its lock, writing into it, and what happens when a write fails.
+
+               first stage of the lead pipeline          stages of the writer pipeline
+start          takes the lock; refuses another run's
+               checkpoints; sets damaged ones aside
+sync point                                               check the lock, save (`background.py`, or at once);
+                                                         on failure warn and retry next time
+end            releases the lock                         raise if the last checkpoint failed
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from importlib import import_module
+from pathlib import Path
+from time import monotonic, sleep
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
+from torch import Tensor
+
+from pipeline.checkpointing.directory import Writer, checkpoints, find_latest, replica_folder, run_of, set_aside
+from pipeline.checkpointing.lock import DirectoryLock
+from pipeline.checkpointing.resume import ResumeState
+from pipeline.core.config.output import CheckpointConfig
+from pipeline.core.job_restart import CHECKPOINT_DIRECTORY
+from pipeline.core.log import get_logger
+from pipeline.errors import Preempted, UserError, attempt
+from pipeline.replicas.collectives import Collectives
+
+if TYPE_CHECKING:
+    from pipeline.checkpointing.background import BackgroundWrite, CheckpointRequest, Snapshot
+
+logger = get_logger(__name__)
+
+SHARED, REPLICA = "shared", "replica"  # the kinds of checkpoint
+AFTER_FAILURE_S = 2.0  # for a background write to finish when training has failed
+
+
+class CheckpointStore:
+    """One rank's access to the --checkpoint directory.
+
+    Args:
+        resume: the checkpoint that the run resumes; by default the newest one of --resume.
+
+    Attributes:
+        run: the id of the run, once this rank has taken the lock; else "".
+        failure: why the newest checkpoint is missing; "" if it is not.
+    """
+
+    def __init__(self, settings: CheckpointConfig, collectives: Collectives, resume: ResumeState | None = None) -> None:
+        self._settings, self._collectives, self._resume = settings, collectives, resume
+        self._directory = None if settings.checkpoint is None else Path(settings.checkpoint)
+        self.run = ""
+        self._lock: DirectoryLock | None = None
+        self._writes: dict[str, BackgroundWrite] = {}  # those of one sync point, in order
+        self._snapshots: dict[str, Snapshot] = {}
+        self.failure = ""
+
+    @contextmanager
+    def open(self) -> Iterator[None]:
+        """Hold the directory's lock for this job, from before a checkpoint is read to the end of the run.
+
+        Raises:
+            UserError: another job writes there, or the directory has the checkpoints of another run.
+        """
+        collectives = self._collectives
+        if self._directory is None:
+            yield
+            return
+        import_module("pipeline.checkpointing.background")  # takes a second, which no checkpoint should wait
+        if collectives.world.stage != 0:
+            self._raise_everywhere(None)
+            with self._finishing_writes():
+                yield
+            return
+        self._lock = DirectoryLock(
+            self._directory,
+            collectives.job,
+            shared=collectives.is_elastic,
+            touches=collectives.is_writer_candidate,
+            clock=monotonic,
+            sleep=sleep,
+        )
+        try:
+            self._raise_everywhere(attempt(self._claim) if collectives.is_lead_pipeline() else None)
+            with self._finishing_writes():
+                yield
+        except BaseException as error:
+            if collectives.is_elastic and not (isinstance(error, Preempted) and error.whole_job):
+                self._lock.stop()  # the rest of the job may continue, and keeps the lock
+            else:
+                self._lock.release()
+            raise
+        self._lock.release()
+
+    def _raise_everywhere(self, error: UserError | None) -> None:
+        """Raise the lead's error; in a static job on all ranks, which would otherwise wait for it."""
+        if not self._collectives.is_elastic:
+            self._collectives.broadcast_from_zero(error)
+        elif error is not None:
+            raise error
+
+    def _claim(self) -> None:
+        assert self._lock is not None and self._directory is not None
+        resumed = self._settings.resume_directory if self._resume is None else self._resume.folder
+        latest = None if resumed is None else find_latest(resumed)
+        resumed_run = "" if latest is None else run_of(latest)
+        self.run = self._lock.take(resumed_run or self._collectives.job)
+        conflict = directory_conflict(self._directory, resumed, run=resumed_run)
+        if conflict is not None:
+            self._lock.release()
+            raise UserError(conflict)
+        for damaged in () if self._resume is None else self._resume.damaged:
+            try:
+                logger.warning(f"warning: {damaged} is set aside as {set_aside(Path(damaged))}")
+            except OSError as error:
+                raise UserError(f"{damaged} is damaged, and cannot be renamed ({error.strerror}); move it") from None
+        if (control := self._collectives.world.control) is not None:
+            control.publish(CHECKPOINT_DIRECTORY, str(self._settings.checkpoint))
+
+    def save(
+        self,
+        step: int,
+        *,
+        tensors: Mapping[str, Tensor],
+        values: Mapping[str, Any],
+        group: dist.ProcessGroup | None,
+        check_may_write: Callable[[], object],
+        background: bool = False,
+        finite: Collection[str] | None = None,
+    ) -> Path | None:
+        """Write a checkpoint and return its path, or warn and return None. Called by all stages of one pipeline.
+
+        With `background` it returns None once the state is copied, if memory allows; `collect` gives the outcome.
+        Nothing is written unless the tensors named in `finite`, by default all of the model's, are finite.
+
+        Raises:
+            UserError: writing failed, and --checkpoint-errors is stop.
+            Fenced: from `check_may_write`.
+        """
+        from pipeline.checkpointing.background import CheckpointRequest  # slow to import
+
+        assert self._directory is not None
+        request = CheckpointRequest(
+            directory=self._directory,
+            step=step,
+            tensors=tensors,
+            values=values,
+            keep=self._settings.keep,
+            group=group,
+            writer=lambda: self.writer()._replace(keep_every=self._settings.keep_every),
+            ask=check_may_write,
+            finite=[name for name in tensors if name.startswith("model.")] if finite is None else finite,
+        )
+        try:
+            saved = self._write(SHARED, request, background=background)
+        except UserError as error:
+            self._failed(SHARED, error)
+            return None
+        if saved is not None:
+            self.failure = ""
+        return saved
+
+    def save_replica(
+        self,
+        step: int,
+        *,
+        tensors: Mapping[str, Tensor],
+        values: Mapping[str, Any],
+        group: dist.ProcessGroup | None,
+        check_may_write: Callable[[], object],
+        background: bool = False,
+    ) -> None:
+        """Write this pipeline's per-replica state. A failure only warns: the replica can resume from the mean.
+
+        Raises:
+            Fenced: from `check_may_write`.
+        """
+        from pipeline.checkpointing.background import CheckpointRequest
+
+        if self._directory is None:
+            return
+        request = CheckpointRequest(
+            directory=replica_folder(self._directory, self._collectives.world.pipeline),
+            step=step,
+            tensors=tensors,
+            values=values,
+            keep=self._settings.keep + 1,  # the shared checkpoint that follows may fail
+            group=group,
+            writer=self.writer,
+            ask=check_may_write,
+        )
+        try:
+            self._write(REPLICA, request, background=background)
+        except UserError as error:
+            self._failed(REPLICA, error)
+
+    def _write(self, kind: str, request: CheckpointRequest, *, background: bool) -> Path | None:
+        """Start a background write and return None, or else write now and return the checkpoint."""
+        from pipeline.checkpointing.background import BackgroundWrite, Snapshot
+
+        assert kind not in self._writes, "the snapshot is still being written"
+        world, before = self._collectives.world, next(iter(self._writes.values()), None)
+        if background:
+            snapshot = self._snapshots.setdefault(kind, Snapshot())
+            write = BackgroundWrite.start(
+                request, snapshot, after=before, workers=world.local_size, timeout_s=world.timeout_s
+            )
+            if write is not None:
+                self._writes[kind] = write
+                return None
+        if before is not None:
+            before.wait()
+        return request.save()
+
+    def collect(self, *, wait: bool) -> Path | None:
+        """Handle the background writes that have finished, or `wait` for all; return a new shared checkpoint.
+
+        Raises:
+            UserError: on the first stage: writing failed, and --checkpoint-errors is stop.
+        """
+        saved = None
+        for kind, write in list(self._writes.items()):
+            if not write.wait(None if wait else 0.0):
+                break
+            del self._writes[kind]
+            if isinstance(write.error, UserError):
+                self._failed(kind, write.error)
+            elif write.error is not None:
+                raise write.error
+            elif kind == SHARED and write.saved is not None:
+                saved, self.failure = write.saved, ""
+        return saved
+
+    def _failed(self, kind: str, error: UserError) -> None:
+        why, warns = " ".join(str(error).split()), self._collectives.world.stage == 0
+        if kind == REPLICA:
+            if warns:
+                logger.warning("WARNING: the per-replica state was not saved: %s", why)
+            return
+        self.failure = why
+        if self._settings.checkpoint_errors == "stop":
+            raise error
+        if warns:
+            logger.warning("WARNING: NO CHECKPOINT: %s; retrying at the next checkpoint, if any", why)
+
+    @contextmanager
+    def _finishing_writes(self) -> Iterator[None]:
+        """After the body, give the background writes a moment, and keep the rest from being published."""
+        patience_s = AFTER_FAILURE_S
+        try:
+            yield
+        except KeyboardInterrupt:
+            patience_s = 0.0
+            raise
+        finally:
+            deadline = monotonic() + patience_s
+            for write in self._writes.values():
+                write.wait(max(0.0, deadline - monotonic()))
+                write.cancel()
+            self._snapshots.clear()
+
+    def writer(self) -> Writer:
+        """Return this pipeline's identity as a writer; raises `UserError` if another job holds the lock."""
+        assert self._lock is not None, "only the first stage calls this"
+        self.run = self._lock.take(self.run or self._collectives.job)
+        return self.temporary_writer()._replace(run=self.run)
+
+    def temporary_writer(self) -> Writer:
+        """Return the identity for writing into a temporary directory, which belongs to no run."""
+        generation, generations = self._collectives.generations()
+        return Writer(self._collectives.job, "", self._collectives.world.pipeline, generation, generations)
+
+    def raise_if_failed(self, *other_failures: str, note: str = "") -> None:
+        """Raise one `UserError` for a missing last checkpoint and all non-empty `other_failures`, ending in `note`."""
+        failures = [text for text in (self.failure, *other_failures) if text]
+        if failures:
+            details = "; ".join([*failures, note] if note else failures)
+            raise UserError(f"the run finished, but some outputs were not written: {details}")
+
+
+def check_empty(directory: Path) -> None:
+    """Raise `UserError` if a new run may not write its checkpoints into `directory`."""
+    conflict = directory_conflict(directory, None, run="")
+    if conflict is not None:
+        raise UserError(conflict)
+
+
+def directory_conflict(directory: Path, resumed: str | None, *, run: str) -> str | None:
+    """Return an error message if `directory` has the checkpoints of another run, else None.
+
+    Args:
+        resumed: the directory that this run resumes from.
+        run: the id of the run that wrote the checkpoint there.
+    """
+    found = checkpoints(directory)
+    if not found:
+        return None
+    if resumed is None:
+        return (
+            f"--checkpoint {directory}: there are checkpoints of an earlier run in it (the last: {found[-1].name}); "
+            "give --resume to continue that run, or another directory"
+        )
+    if Path(resumed).resolve() in (directory.resolve(), *(path.resolve() for path in found)):
+        return None
+    if all(run_of(path) == run != "" for path in found):
+        return None
+    return (
+        f"--checkpoint {directory}: there are checkpoints in it of another run than that of --resume {resumed} "
+        f"(the last one: {found[-1].name}); give another directory"
+    )

@@ -1,1 +1,0 @@
-"""Recorded timelines of a job: merging the ranks' traces, wait analysis and what-if replay."""

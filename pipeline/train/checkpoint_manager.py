@@ -1,0 +1,389 @@
+"""The checkpoint manager of one rank: saves and resumes checkpoints, loads --init and writes --export.
+
+    DIR/step-00000100/              written by one pipeline: the whole state, with the mean of the replicas' weights
+    DIR/replica-2/step-00000100/    written just before by pipeline 2: its per-replica state, if there is any
+
+A run that resumes with the same number of pipelines restores each replica's state. With any other number all start from
+the mean, and so does a pipeline that has no checkpoint of its own because it was lost at that sync point.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from pipeline.checkpointing.directory import find_replica_checkpoint, run_of
+from pipeline.checkpointing.divergence import DivergenceCheck
+from pipeline.checkpointing.export_metadata import export_metadata, transformers_config, write_config
+from pipeline.checkpointing.pretrained import load_initial_weights, open_source
+from pipeline.checkpointing.resume import (
+    ResumeState,
+    find_resume_state,
+    migrate_checkpoint_values,
+    resume_invariants,
+)
+from pipeline.checkpointing.selection import select_checkpoint
+from pipeline.checkpointing.store import CheckpointStore
+from pipeline.core.log import get_logger
+from pipeline.core.startup import startup_phase
+from pipeline.data.epochs import DataPosition
+from pipeline.errors import UserError, attempt
+from pipeline.replicas.collectives import Collectives
+from pipeline.replicas.protocol import Replicas
+from pipeline.replicas.static import StaticReplicas
+from pipeline.report.training_log import NullTrainingLog, TrainingLog
+from pipeline.settings import Settings
+from pipeline.stage.stage import Stage
+from pipeline.train.data_check import StoredFingerprint, check_resumed_data, note_trained_data
+from pipeline.train.output_paths import rescue_weights
+from pipeline.train.plan import RunPlan, Task
+from pipeline.train.stateful import States, kind_of
+from pipeline.train.stream_state import stream_bookmark
+from pipeline.train.user_optimizer import check_same_optimizer, without_optimizer
+
+logger = get_logger(__name__)
+rank_zero_logger = get_logger(__name__, rank_zero_only=True)
+
+
+UNAVERAGED = "unaveraged."  # prefix of the tensors of `StaticReplicas.unaveraged`
+
+
+def broadcast_resume_state(
+    settings: Settings, collectives: Collectives, *, samples: int | None, fingerprint: StoredFingerprint | None = None
+) -> ResumeState | None:
+    """Return where the run resumes, or None for a new run. The leader reads it, so that all ranks agree.
+
+    Args:
+        fingerprint: of the training data, on the leader.
+
+    Raises:
+        UserError: on all ranks, as `select_checkpoint`, `find_resume_state` and `check_resumed_data` raise it.
+    """
+    if settings.resume_directory is None:
+        return None
+    collectives.connect()
+    found: Any = None
+    if collectives.is_leader and not collectives.joined_late:
+        found = attempt(lambda: _find(settings, samples, collectives.world.num_pipelines, fingerprint))
+    found = collectives.broadcast_from_zero(found)
+    return None if found is None else ResumeState.from_values(found)
+
+
+def _find(
+    settings: Settings, samples: int | None, pipelines: int, fingerprint: StoredFingerprint | None
+) -> dict[str, Any] | None:
+    from pipeline.checkpointing import dcp
+
+    with startup_phase("looking for a checkpoint to resume"):
+        path, damaged, warnings = select_checkpoint(settings)
+    if path is None:
+        logger.info(f"--resume: {settings.checkpoint} has no checkpoint yet, so this run starts from the beginning")
+        return None
+    for warning in warnings:
+        logger.warning(f"warning: {warning}")
+    resume = find_resume_state(path, settings, samples=samples, pipelines=pipelines)
+    if all(resume.settings.get(name) == getattr(settings, name) for name in ("image_size", "vocab")):
+        stored = dcp.read_values(resume.folder).get("fingerprint")
+        check_resumed_data(stored, fingerprint, folder=resume.folder, run=run_of(Path(resume.folder)))
+    return replace(resume, damaged=damaged).to_values()
+
+
+class CheckpointManager:
+    """Moves the training state of one rank to and from disk. Unless noted, all ranks call each method.
+
+    `dcp` is imported in the methods because torch.distributed.checkpoint is slow to import.
+
+    Args:
+        guard: held while the weights change.
+        data_position: batches done -> position in the data.
+
+    Attributes:
+        unvalidated: whether a signal interrupted the validation that precedes the checkpoint last loaded or saved.
+    """
+
+    def __init__(
+        self,
+        plan: RunPlan,
+        task: Task,
+        collectives: Collectives,
+        *,
+        stage: Stage,
+        states: States,
+        replicas: Replicas,
+        log: TrainingLog | NullTrainingLog,
+        guard: AbstractContextManager[Any],
+        data_position: Callable[[int], DataPosition],
+        divergence: DivergenceCheck,
+    ) -> None:
+        self._plan, self._task, self._collectives = plan, task, collectives
+        self._settings, self._world = plan.settings, collectives.world
+        self._stage, self._states, self._replicas, self._log = stage, states, replicas, log
+        self._guard, self._data_position, self._divergence = guard, data_position, divergence
+        self._invariants = resume_invariants(plan.settings)  # read now: the files that it needs may go away
+        self._config = transformers_config(task.model, plan.settings)  # likewise
+        self._store = CheckpointStore(plan.settings, collectives, plan.resume)
+        self._resumed_from: Path | None = None  # set if the checkpoint has as many pipelines as this run
+        self.unvalidated = False
+        self._export_failure = ""
+        self._rescue_note = ""  # where the weights are, if they are not where they should be
+
+    @contextmanager
+    def open(self) -> Iterator[None]:
+        """Lock the checkpoint directory for this job; see `CheckpointStore.open`."""
+        with self._store.open():
+            note_trained_data(self._store.run, self._plan.fingerprint)
+            yield
+
+    # --- loading
+
+    def load(self) -> None:
+        """Load the checkpoint that the run resumes, else the weights of --init, if there are any.
+
+        Raises:
+            UserError: they cannot be read, or do not fit the model.
+        """
+        if self._plan.resume is not None:
+            self._resume(self._plan.resume)
+        elif self._settings.init is not None:
+            model, live = self._task.model, self._stage.model_state() | self._stage.borrowed_state()
+            source = open_source(self._settings.init, model.config)
+            partial = self._settings.init_partial
+            rank_zero_logger.info(load_initial_weights(live, model, source, partial=partial, stage=self._stage))
+        if self._settings.checkpoint is not None:
+            self._stage.model_state(strict=True)  # refuse now what the first checkpoint could not store
+
+    def _resume(self, resume: ResumeState) -> None:
+        from pipeline.checkpointing import dcp
+
+        values, shapes = migrate_checkpoint_values(dcp.read_values(resume.folder)), dcp.read_shapes(resume.folder)
+        unaveraged = {name: shapes.pop(name) for name in list(shapes) if name.startswith(UNAVERAGED)}
+        self.unvalidated = values.get("unvalidated", False)
+        if self._settings.evaluate:  # only the weights have to fit
+            values["states"] = without_optimizer(values["states"])
+        else:
+            check_same_optimizer(values["states"], self._task.optimizer, folder=resume.folder)
+        targets = self._states.load_targets(shapes, dcp.read_dtypes(resume.folder))
+        dcp.load(resume.folder, targets)
+        self._states.load(targets, values["states"])
+        self._stage.updates = resume.updates - self._stage.skipped_updates
+        if values.get("pipelines") == self._world.num_pipelines:
+            self._resumed_from = Path(resume.folder)
+            self._load_unaveraged(self._resumed_from, unaveraged)
+        self._log.restore(values["journal"])
+        report = self._states.load_report(shapes, values["states"])
+        self._log.info(f"resumed from {resume.folder} after {resume.updates} updates, {report}")
+        threads = torch.get_num_threads()
+        if self._world.device.type == "cpu" and (before := values.get("threads", threads)) != threads:
+            self._log.warning(
+                f"the checkpoint was written with {before} thread(s) a process, this run has {threads}: they agree up "
+                f"to rounding, not bit for bit; set OMP_NUM_THREADS={before} for that"
+            )
+
+    def _load_unaveraged(self, folder: Path, shapes: Mapping[str, torch.Size]) -> None:
+        """Give this replica of a static job the running statistics that it had when the run was interrupted."""
+        from pipeline.checkpointing import dcp
+
+        schedule = self._plan.step_schedule
+        trains = not self._settings.evaluate and schedule.start < schedule.total_batches
+        if shapes and trains and isinstance(self._replicas, StaticReplicas):
+            live = {UNAVERAGED + name: tensor for name, tensor in self._stage.model_state().items()}
+            rows = {name: torch.empty(shapes[name], dtype=live[name].dtype) for name in shapes if name in live}
+            if rows:
+                dcp.load(folder, rows)
+                self._replicas.restore_statistics({name.removeprefix(UNAVERAGED): rows[name] for name in rows})
+
+    def load_replica_checkpoint(self) -> bool:
+        """Load this replica's own state from beside the resumed checkpoint; return whether there was any.
+
+        Raises:
+            UserError: it exists, but cannot be read.
+        """
+        kinds, states = self._replicas.per_replica_kinds, self._states
+        if not kinds or self._resumed_from is None:
+            return False
+        found = find_replica_checkpoint(self._resumed_from, self._world.pipeline)
+        if found is None:
+            return False
+        from pipeline.checkpointing import dcp
+
+        shapes = dcp.read_shapes(found)
+        own = {name: size for name, size in shapes.items() if kind_of(name).startswith(kinds)}
+        targets = states.load_targets(own, dcp.read_dtypes(found))
+        loaded = {name: torch.empty_like(target) for name, target in targets.items() if name in shapes}
+        dcp.load(found, loaded)
+        with self._guard:
+            tensors = {**self._stage.snapshot(states.tensors()), **loaded}
+            states.copy_from(tensors, dcp.read_values(found).get("states", {}))
+        return True
+
+    # --- saving
+
+    def save(self, batches: int, *, stopping: bool = False, unvalidated: bool = False) -> None:
+        """Write the per-replica checkpoints, then the shared one, at the sync point after `batches` batches.
+
+        They are written in the background, except at the end of the run, if pipelines are `stopping` on a signal, and
+        for a task with `listen`, whose writer may read the checkpoint at its next event.
+
+        Raises:
+            UserError: writing failed before the end of the run, and --checkpoint-errors is stop.
+            Fenced: this pipeline was declared lost.
+        """
+        with self._deferring_failure(batches):
+            self._announce(self._store.collect(wait=True))
+        self.unvalidated = unvalidated
+        background = (
+            not stopping and batches < self._plan.step_schedule.total_batches and self._task.make_writer is None
+        )
+        self._save_replica(batches, background=background)
+        self._save_shared(batches, background=background, last=stopping)
+
+    def _deferring_failure(self, batches: int) -> AbstractContextManager[None]:
+        """At the end of the run, leave a failed write to `rescue` and `raise_if_failed`, which save the weights."""
+        return suppress(UserError) if batches >= self._plan.step_schedule.total_batches else nullcontext()
+
+    def poll(self) -> None:
+        """Report a background write that has finished; this rank alone calls it, and it does not block.
+
+        Raises:
+            UserError: the write has failed, and --checkpoint-errors is stop.
+        """
+        self._announce(self._store.collect(wait=False))
+
+    def _announce(self, saved: Path | None) -> None:
+        control = self._world.control
+        if saved is not None and control is not None and self._world.stage == 0:
+            control.publish("last checkpoint", str(saved))
+
+    def save_emergency(self) -> None:
+        """Write a checkpoint of one pipeline's progress when the job cannot continue; called by all its stages."""
+        batches = None if self._settings.checkpoint is None else self._replicas.emergency_checkpoint_step()
+        if batches is not None:
+            self._announce(self._store.collect(wait=True))
+            self.unvalidated = False
+            self._save_shared(batches)
+
+    def call_epoch_hook(self, batches: int) -> None:
+        """Pass the weights to `Task.on_epoch_end` on the writer pipeline, at the end of an epoch."""
+        keep, epochs = self._task.on_epoch_end, batches // self._plan.step_schedule.batches_per_epoch
+        if keep is not None:
+            self._run_on_writer(batches, lambda: keep(epochs, self._stage.model_state()))
+
+    def _run_on_writer(self, batches: int, write: Callable[[], None], *, last: bool = False) -> None:
+        self._replicas.run_on_writer(write, last=last or batches >= self._plan.step_schedule.total_batches)
+
+    def _save_replica(self, batches: int, *, background: bool) -> None:
+        kinds = self._replicas.per_replica_kinds
+        if not kinds or self._settings.checkpoint is None:
+            return
+        with self._replicas.local_weights():
+            self._store.save_replica(
+                self._plan.step_schedule.updates_after(batches),
+                tensors={
+                    name: each for name, each in self._states.tensors().items() if kind_of(name).startswith(kinds)
+                },
+                values={"states": self._states.values()},
+                group=self._world.pipeline_group(),
+                check_may_write=self._replicas.check_may_write,
+                background=background,
+            )
+
+    def _save_shared(self, batches: int, *, background: bool = False, last: bool = False) -> None:
+        log_state = self._log.gather_state()
+        if self._settings.checkpoint is not None:
+            self._run_on_writer(batches, lambda: self._write_shared(batches, log_state, background), last=last)
+            if self._replicas.writer_pipeline != self._world.pipeline:
+                self._store.failure = ""  # another pipeline has written a newer checkpoint, or reports its own failure
+
+    def _write_shared(self, batches: int, log_state: dict[str, Any] | None, background: bool) -> None:
+        updates, world = self._plan.step_schedule.updates_after(batches), self._world
+        values = {
+            "position": self._data_position(batches)._asdict(),
+            "updates": updates,
+            "states": self._states.values(),
+            "settings": self._settings.to_values(),
+            "same": self._invariants,
+            "samples": self._task.train.size,
+            "fingerprint": self._plan.fingerprint,
+            "stream": stream_bookmark(self._task.train, self._data_position(batches)),
+            "threads": torch.get_num_threads(),
+            "partition": list(self._plan.counts),
+            "pipelines": world.num_pipelines,
+            **({"unvalidated": True} if self.unvalidated else {}),
+            "journal": self._collectives.from_last_stage(log_state),
+        }
+        unaveraged = self._replicas.unaveraged if isinstance(self._replicas, StaticReplicas) else {}
+        tensors = self._states.tensors() | {UNAVERAGED + name: rows for name, rows in unaveraged.items()}
+        with self._deferring_failure(batches):
+            saved = self._store.save(
+                updates,
+                tensors=tensors,
+                values=values,
+                group=world.pipeline_group(),
+                check_may_write=self._replicas.check_may_write,
+                background=background,
+                finite=self._divergence.must_be_finite(),
+            )
+            self._announce(saved)
+
+    # --- at the end of a run
+
+    def export(self, batches: int) -> None:
+        """Write the whole model to --export, if that is set. A failure is raised later, by `raise_if_failed`."""
+        path = self._settings.export
+        if path is not None:
+            self._run_on_writer(batches, lambda: self._export(batches, path))
+
+    def _export(self, batches: int, path: str) -> None:
+        """Collect the stages' weights in a temporary checkpoint, which the first stage converts."""
+        from pipeline.checkpointing import dcp
+
+        parts, tensors = Path(path + ".parts"), self._stage.model_state()
+        try:
+            saved = dcp.save(
+                parts,
+                self._plan.step_schedule.updates_after(batches),
+                tensors=tensors,
+                values={"settings": self._settings.to_values(), "ties": dict(self._task.model.ties)},
+                group=self._world.pipeline_group(),
+                writer=self._store.temporary_writer,
+                ask=self._replicas.check_may_write,
+                finite=self._divergence.must_be_finite(),
+            )
+        except UserError as error:
+            self._export_failure = f"--export {path}: {error}"
+            return
+        if self._world.stage != 0:
+            return
+        try:
+            dcp.export(saved, path)
+            write_config(self._config, Path(path))
+        except UserError as error:
+            self._export_failure = str(error)
+            retry = f"from pipeline.checkpointing.dcp import export; export({str(saved)!r}, {path!r})"
+            self._rescue_note = f'all weights are in {saved}; when there is room: python3 -c "{retry}"'
+            return
+        shutil.rmtree(parts)
+        logger.info("exported %s", path)
+
+    def rescue(self) -> None:
+        """Write the weights to a temporary directory if the last checkpoint or the export has failed."""
+        world, failed = self._world, self._store.failure or self._export_failure
+        if failed and not self._rescue_note and world.pipeline == self._replicas.writer_pipeline:
+            self._rescue_note = rescue_weights(
+                self._stage.model_state(),
+                self._task.model.ties,
+                stage=world.stage,
+                stages=world.num_stages,
+                host=world.host,
+                metadata=export_metadata(self._settings.to_values()),
+            )
+
+    def raise_if_failed(self, *other_failures: str) -> None:
+        """Raise `UserError` if the last checkpoint or the export is missing, or any of `other_failures` is set."""
+        self._store.raise_if_failed(self._export_failure, *other_failures, note=self._rescue_note)

@@ -1,0 +1,43 @@
+"""Check --resume and --init in the modes that load no weights (--dry-run, heturun profile)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from pipeline.checkpointing.pretrained import check_initial_weights, open_source
+from pipeline.checkpointing.resume import find_resume_state
+from pipeline.checkpointing.selection import select_checkpoint
+from pipeline.core.log import get_logger
+from pipeline.settings import Settings
+from pipeline.train.plan import Task
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+
+def check_weights(settings: Settings, task: Task, *, elsewhere: bool = False) -> None:
+    """Log which weights a run with these settings would start from.
+
+    Args:
+        elsewhere: whether the job will run on other hosts, which may have files that this one lacks.
+
+    Raises:
+        UserError: the weights cannot be read or do not fit, as that run would find.
+    """
+    directory, _, warnings = select_checkpoint(settings)
+    for warning in warnings:
+        logger.warning(f"warning: {warning}")
+    given = settings.init if directory is None else directory
+    if given is None:
+        return
+    if elsewhere and not Path(given).exists():
+        logger.info(
+            f"{'--init' if directory is None else '--resume'} {given}: not checked, since this host has no such path"
+        )
+    elif directory is not None:
+        resume = find_resume_state(directory, settings, samples=None if settings.evaluate else task.train.size)
+        logger.info(f"a run would resume from {resume.folder} after {resume.updates} updates")
+    else:
+        _, line = check_initial_weights(
+            task.model, open_source(given, task.model.config), partial=settings.init_partial
+        )
+        logger.info(f"a run would take {line}")

@@ -1,0 +1,309 @@
+"""The start-up of a rank under `fit`, `Pipeline` and the scripts: `prepare_run`, `join_replicas`, `open_worker`."""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import os
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+from typing import TypeVar
+
+import torch
+
+from pipeline.checkpointing.googlenet_pooling import with_trained_pooling
+from pipeline.cluster.devices import configure_cuda
+from pipeline.cluster.malloc_tuning import keep_freed_memory
+from pipeline.cluster.world import World
+from pipeline.core.job_restart import resumes_own_checkpoint
+from pipeline.core.log import get_logger, logging_rank, set_log_level
+from pipeline.errors import UserError
+from pipeline.hetero.load import read_profile
+from pipeline.hetero.preemption import PreemptibleMachine
+from pipeline.hetero.slowdowns import Slowdowns, check_places
+from pipeline.hetero.throttled_transport import throttled
+from pipeline.models.layered import LayeredModel
+from pipeline.models.replay.cut import CutModel
+from pipeline.models.replay.run import count_data_tensors
+from pipeline.models.shared import with_all_ties
+from pipeline.replicas.collectives import Collectives, StaticCollectives
+from pipeline.replicas.elastic_collectives import ElasticCollectives
+from pipeline.schedules.orders import schedule_of
+from pipeline.schedules.program import edges
+from pipeline.settings import Settings
+from pipeline.sync import make_synchroniser
+from pipeline.sync.compression.activations import ActivationCodec
+from pipeline.sync.config import ReplicaConfig
+from pipeline.sync.registry import is_elastic
+from pipeline.train.checkpoint_manager import broadcast_resume_state
+from pipeline.train.data_check import check_same_data, stored_fingerprint
+from pipeline.train.legacy_arguments import drop_ignored_options, with_log_lines
+from pipeline.train.lr.large_batch import describe_large_batch, with_macrobatch
+from pipeline.train.lr.schedules import muon_matrices, with_scaled_lr
+from pipeline.train.output_paths import check_outputs_writable, rank_outputs
+from pipeline.train.partitioning import balanced_partition, resolve_partition, static_partition
+from pipeline.train.plan import NO_SLOWDOWNS, RunPlan, Task, plan_run, with_launch_order
+from pipeline.train.preflight import check_weights
+from pipeline.train.profiling.memory_check import check_memory, log_memory_estimate
+from pipeline.train.profiling.profile_cache import ProfileCache
+from pipeline.train.run_hooks import RunHooks
+from pipeline.train.stage_check import check_stages
+from pipeline.train.user_optimizer import check_synchroniser
+from pipeline.train.worker import Worker
+from pipeline.transport import Edge, choose_transport, device_waiter, needs_launch_order
+from pipeline.transport.compressed import CompressedTransport
+from pipeline.transport.device_wait import DeviceWaiter
+from pipeline.transport.protocol import Tensors, Transport
+
+logger = get_logger(__name__)
+rank_zero_logger = get_logger(__name__, rank_zero_only=True)
+
+W = TypeVar("W", bound=Worker)
+
+
+def prepare_run(settings: Settings, task: Task, world: World) -> tuple[Settings, Task]:
+    """Set up this process's logging, device and memory, check the layout, and complete the settings and the task."""
+    set_log_level(settings.log_level)
+    set_up_device(settings, world)
+    keep_freed_memory()
+    atexit.register(gc.freeze)  # else the last garbage collection delays the exit by seconds
+    check_layout(settings, world)
+    check_synchroniser(settings, task.optimizer)
+    with logging_rank(world.rank):
+        settings, task = drop_ignored_options(settings), with_log_lines(task, settings)
+        if resumes_own_checkpoint(os.environ, settings.checkpoint, settings.resume):
+            settings = replace(settings, resume="")
+        return with_macrobatch(settings, pipelines=world.num_pipelines), replace(task, model=with_all_ties(task.model))
+
+
+def join_replicas(settings: Settings, world: World) -> tuple[Settings, Collectives]:
+    """Return the settings with the least number of replicas, and the collectives of this rank's process."""
+    if settings.elastic and not is_elastic(settings.synchroniser):  # it cannot lose a replica
+        settings = replace(settings, min_replicas=world.num_pipelines)
+    elastic = settings.is_elastic_on(world.num_pipelines)
+    return settings, ElasticCollectives(world, settings) if elastic else StaticCollectives(world)
+
+
+def open_worker(
+    kind: type[W],
+    settings: Settings,
+    task: Task,
+    collectives: Collectives,
+    transport: Transport | None = None,
+    *,
+    hooks: RunHooks,
+) -> tuple[W, PreemptibleMachine]:
+    """Plan and check the run, connect to the other ranks over `transport` or that of --backend, and build the worker.
+
+    Also return the simulated machine of --hetero that it runs on.
+    """
+    world = collectives.world
+    slowdowns = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
+    check_places(slowdowns, world.places)
+    slowdowns = slowdowns.on(world.places, seed=settings.seed)
+    machine = _preemptible_machine(slowdowns, world)
+    machine.come_back()
+    plan, task = _plan_and_check(settings, task, collectives)
+    hooks.before_build(collectives)
+    world.barrier("preparing the model")
+    links = edges(plan.schedule, plan.spec)
+    transport = transport or choose_transport(
+        settings.backend, world, links, stages_per_worker=plan.spec.stages_per_worker
+    )
+    transport = throttled(
+        transport, slowdowns, world.row, stage=world.stage, device=world.device, waiter=device_waiter(world)
+    )
+    transport = with_activation_compression(transport, settings.activation_compression, task.model, world, links)
+    return kind(plan, task, collectives, transport, slowdowns), machine
+
+
+def _plan_and_check(settings: Settings, task: Task, collectives: Collectives) -> tuple[RunPlan, Task]:
+    """Plan the run and connect to the other ranks; check the memory, the data and the output paths."""
+    world = collectives.world
+    profile = ProfileCache(settings, task, world.device)
+    stores = world.stage == 0 and (settings.checkpoint is not None or settings.resume is not None)
+    fingerprint = stored_fingerprint(task.train) if stores else None
+    resume = broadcast_resume_state(settings, collectives, samples=task.train.size, fingerprint=fingerprint)
+    chosen = settings if resume is None else replace(settings, resume=resume.folder)
+    counts = resolve_partition(chosen, task, collectives, profile=profile)
+    settings, model = with_trained_pooling(settings, task.model, resume)
+    task = task if model is task.model else replace(task, model=model)
+    plan = plan_run(
+        settings, task, counts, pipelines=world.num_pipelines, elastic=collectives.is_elastic, resume=resume
+    )
+    plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
+    rank_zero_logger.info(describe_run(plan, world))
+    _log_muon(settings, task)
+    check_memory(plan, task, world, profile=profile)
+    collectives.connect()
+    plan = with_launch_order(plan, needs_launch_order(settings.backend, world))  # now the same on all ranks
+    check_same_data(task, collectives)
+    check_stages(plan, task, collectives)
+    if not collectives.joined_late:  # else the job has checked them already
+        outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
+        check_outputs_writable(outputs, rank=world.rank, host=world.host)
+    return replace(plan, fingerprint=fingerprint), task
+
+
+def dry_run(settings: Settings, task: Task, world: World) -> None:
+    """Log the plan of the run and its memory estimate, without contacting other ranks or writing a file."""
+    elsewhere = "HETURUN_ELSEWHERE" in os.environ
+    check_weights(settings, task, elsewhere=elsewhere)
+    if settings.profile and not Path(settings.profile).exists():
+        settings = replace(settings, profile=None)
+    profile = ProfileCache(settings, task, world.device)
+    counts = static_partition(settings, task, world) or balanced_partition(settings, task, world, profile=profile)
+    plan = plan_run(
+        settings, task, counts, pipelines=world.num_pipelines, elastic=settings.is_elastic_on(world.num_pipelines)
+    )
+    plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
+    logger.info(describe_run(plan, world))
+    _log_muon(settings, task)
+    check_stages(plan, task, None)
+    log_memory_estimate(plan, task, world, profile=profile, elsewhere=elsewhere)
+
+
+def _log_muon(settings: Settings, task: Task) -> None:
+    if matrices := muon_matrices(settings, task.model):
+        rank_zero_logger.info(f"Muon updates {len(matrices)} hidden matrices, and AdamW all other parameters")
+
+
+def _preemptible_machine(slowdowns: Slowdowns, world: World) -> PreemptibleMachine:
+    """Return the simulated preemptible machine of this worker; while preempted, it learns when the job has finished."""
+    control, place, threads = world.control, world.row[world.stage], world.identity.threads
+    if control is None:
+        return PreemptibleMachine(slowdowns, place, os.environ, threads=threads)
+
+    def wait(seconds: float) -> None:
+        with suppress(TimeoutError):
+            control.lookup("trained", timeout_s=seconds)
+
+    publish = partial(control.publish, "trained", "to the end")
+    return PreemptibleMachine(slowdowns, place, os.environ, threads=threads, wait=wait, trained=publish)
+
+
+def check_layout(settings: ReplicaConfig, world: World) -> None:
+    """Raise `UserError` if --pipeline, --microbatches, --team or --min-replicas does not fit the layout."""
+    if settings.pipeline == "dp" and world.num_stages > 1:
+        raise UserError(
+            f"--pipeline dp trains replicas of the whole model, but the layout has {world.num_stages} stages; "
+            "choose a layout of one stage (as device_8dp, local_1x2), or another --pipeline"
+        )
+    schedule_of(settings.pipeline).check_microbatches(settings.num_microbatches, workers=world.num_stages)
+    if world.num_pipelines % settings.team:
+        raise UserError(
+            f"--team {settings.team}: the layout has {world.num_pipelines} pipelines; choose one with a multiple of "
+            f"{settings.team}, or another --team"
+        )
+    if (settings.min_replicas or 1) > world.num_pipelines:
+        raise UserError(
+            f"--min-replicas {settings.min_replicas}: expected 1 to {world.num_pipelines}, the pipelines of this job"
+        )
+
+
+def describe_run(plan: RunPlan, world: World) -> str:
+    """Return the line that describes the run at its start."""
+    spec, per_worker = plan.spec, plan.spec.stages_per_worker
+    parts = [
+        f"{world.num_pipelines} pipeline(s) x {spec.stages} stage(s)"
+        + (f", {per_worker} per worker" if per_worker > 1 else ""),
+        f"schedule {plan.schedule.name}",
+        f"blocks per stage {','.join(map(str, plan.counts))}",
+    ]
+    if spec.microbatches > 1:
+        parts.append(f"{spec.microbatches} micro-batches a batch")
+    if spec.norm:
+        parts.append(f"norm rule lagged, by {spec.workers} updates" if spec.lagged_norm else "norm rule exact")
+    unit = "stage" if per_worker == 1 else "worker"
+    for owner, borrower in spec.links:
+        first, *more = (
+            tie.owner_name for tie in plan.ties if (tie.owner, tie.borrower) == (owner, borrower) and not tie.frozen
+        )
+        names = f"{first} and {len(more)} more" if more else first
+        parts.append(f"{names} of {unit} {owner} shared with {unit} {borrower}")
+    if world.device.type == "cpu" and "nccl" in (plan.settings.kvstore or ""):
+        parts.append(f"--kvstore {plan.settings.kvstore} on a CPU: gradients are averaged without NCCL")
+    sync_description = make_synchroniser(plan.settings).describe(spec.workers, world.num_pipelines)
+    if sync_description:
+        parts.append(sync_description)
+    if plan.settings.scale_lr != "none":
+        lr = with_scaled_lr(plan.settings, pipelines=world.num_pipelines).learning_rate
+        parts.append(f"learning rate {lr:g} (--scale-lr {plan.settings.scale_lr})")
+    if plan.settings.optimizer == "lbsgd":
+        parts.append(describe_large_batch(plan.settings, plan.step_schedule))
+    return "; ".join(parts)
+
+
+def set_up_device(settings: Settings, world: World) -> None:
+    """Select the rank's device, unless the script has done so, make it the current one, and configure CUDA.
+
+    Raises:
+        UserError: as `World.select_device`; or a GPU is reserved for this rank, but it would run on a CPU.
+    """
+    world.select_device(settings.device)
+    if world.device.type != "cuda" and os.environ.get("HETURUN_REQUIRE_GPU"):
+        raise UserError(
+            f"a GPU is reserved for rank {world.rank}, but it would train on a CPU of {world.host}; check that "
+            "nvidia-smi works there (GKE needs LD_LIBRARY_PATH=/usr/local/nvidia/lib64) and give --device cuda, or "
+            "print the manifest with --device cpu"
+        )
+    if world.device.type == "cuda":
+        torch.cuda.set_device(world.device)
+        configure_cuda(tf32=settings.tf32, cudnn_benchmark=settings.cudnn_benchmark)
+        if settings.amp == "bf16":
+            _warn_if_bf16_is_emulated(world.device, world.host)
+
+
+@cache  # once for each GPU
+def _warn_if_bf16_is_emulated(device: torch.device, host: str) -> None:
+    if torch.cuda.get_device_capability(device) < (8, 0):
+        logger.warning(
+            f"warning: --amp bf16: {device} of {host} ({torch.cuda.get_device_name(device)}) is older than Ampere and "
+            "only emulates bfloat16, which is slow; give --amp fp16"
+        )
+
+
+def with_activation_compression(
+    inner: Transport, compression: str | None, model: LayeredModel, world: World, edges: Collection[Edge]
+) -> Transport:
+    """Wrap `inner` if the option is set and the pipeline spans hosts; the world must be connected."""
+    if compression is None:
+        return inner
+    logger.info(_describe(compression, world.hosts_of_pipeline, edges))
+    if not world.remote_stages:
+        return inner
+    return compressed(
+        inner, compression, model, peers=world.remote_stages, device=world.device, waiter=device_waiter(world)
+    )
+
+
+def compressed(
+    inner: Transport,
+    compression: str,
+    model: LayeredModel,
+    *,
+    peers: Collection[int],
+    device: torch.device,
+    waiter: DeviceWaiter,
+) -> Transport:
+    """Return a transport that compresses what it exchanges with `peers`, except a cut model's inputs and labels."""
+    synchronize: Callable[[], object] = lambda: None  # noqa: E731
+    if device.type == "cuda":
+        synchronize = partial(waiter.wait_stream, torch.cuda.current_stream(device), "a message to compress")
+
+    def exact_inputs(tensors: Tensors) -> int:
+        return count_data_tensors(model.recipe.plan, tensors) if isinstance(model, CutModel) else 0
+
+    codec = ActivationCodec(compression, device=device, synchronize=synchronize)
+    return CompressedTransport(inner, codec, peers=peers, exact_inputs=exact_inputs)
+
+
+def _describe(compression: str, hosts: Sequence[str], edges: Collection[Edge]) -> str:
+    crossing = [hosts[source] != hosts[to] for source, to, channel in edges if channel[0] == "A"]
+    given = f"--activation-compression {compression}"
+    if not any(crossing):
+        return f"{given} does nothing in pipeline 0, whose stages are on one host"
+    return f"{given} on the boundaries between hosts: {sum(crossing)} of {len(crossing)} in pipeline 0"

@@ -1,0 +1,82 @@
+"""Store the position in a training stream, and return to it before a resumed run's first step.
+
+Skipping may take longer than --timeout. So the ranks that read the stream skip in slices, and all meet after each one.
+"""
+
+from __future__ import annotations
+
+from time import monotonic
+from typing import Any
+
+from pipeline.checkpointing.directory import find_latest
+from pipeline.cluster.json_collectives import gather_values
+from pipeline.core.log import get_logger
+from pipeline.core.startup import report_progress
+from pipeline.data.epochs import START_OF_DATA, DataPosition
+from pipeline.datasets.streams import Bookmark, StreamReader
+from pipeline.errors import UserError, attempt
+from pipeline.models.replay.criterion import WeightedMean
+from pipeline.replicas.collectives import Collectives
+from pipeline.stage.json_state import decode, encode
+from pipeline.train.plan import RunPlan, Split, Task
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+SLICE_S = 1.0
+LOG_EVERY_S = 30.0
+
+
+def stream_bookmark(train: Split, position: DataPosition) -> Any:
+    """Return the stream's last bookmark before `position` as JSON; None if it has none that can be stored."""
+    reader: StreamReader | None = getattr(train, "reader", None)
+    mark = reader.bookmark(*position) if isinstance(reader, StreamReader) else None
+    try:
+        return None if mark is None else encode(mark, strict=True)
+    except TypeError as error:
+        logger.warning(f"warning: the stream's state_dict: {error}, so a resume reads the stream again")
+        return None
+
+
+def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None:
+    """Bring the training stream, if there is one, to the job's position; called by all ranks.
+
+    A pipeline that joins a running job goes to the position of the newest checkpoint, and no other waits for it.
+    """
+    reader, world = getattr(task.train, "reader", None), collectives.world
+    if not isinstance(reader, StreamReader):
+        return
+    if plan.settings.checkpoint is not None and world.stage == 0:
+        reader.keep_bookmarks()
+    trains = plan.resume is not None and plan.step_schedule.start < plan.step_schedule.total_batches
+    if not (trains or collectives.joined_late):
+        return
+    reads_targets = task.criterion.uneven or not isinstance(task.criterion, WeightedMean)
+    reads = world.stage == 0 or (world.is_last_stage and reads_targets)
+    position, mark = _stored_position(plan, newest=collectives.joined_late) if reads else (START_OF_DATA, None)
+    if mark is not None and not reader.restore(Bookmark(*decode(mark))):
+        logger.warning("warning: other samples than before follow the stream's stored state, so it is read again")
+    log_at = 0.0
+    while True:
+        left = reader.skip(*position, seconds=min(SLICE_S, world.timeout_s / 4))
+        report_progress()
+        if left and monotonic() >= log_at:
+            logger.info(f"skipping to sample {position.samples} of the stream: {left} are left")
+            log_at = monotonic() + LOG_EVERY_S
+        if collectives.joined_late:
+            total = sum(gather_values(left, world.pipeline_group()))
+        else:
+            total = collectives.sum_over_all({"left": float(left)})["left"]
+        if not total:
+            return
+
+
+def _stored_position(plan: RunPlan, *, newest: bool) -> tuple[DataPosition, Any]:
+    """Return the position and the bookmark of the resumed checkpoint, or of the job's `newest` one."""
+    from pipeline.checkpointing import dcp  # slow to import
+
+    own = find_latest(plan.settings.checkpoint) if newest and plan.settings.checkpoint is not None else None
+    folder = own or (None if plan.resume is None else plan.resume.folder)
+    values = None if folder is None else attempt(lambda: dcp.read_values(folder))
+    if values is None or isinstance(values, UserError) or "position" not in values:  # it may have been rotated away
+        return plan.position, None
+    return DataPosition(**values["position"]), values.get("stream")

@@ -1,0 +1,405 @@
+"""One rank's stage, replicas, executor, log and checkpoints: their construction, validation and status.
+
+Two loops drive a `Worker`: ours (`trainer.py`) and the user's (`stepped.py`).
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from functools import partial
+from threading import RLock
+from time import perf_counter, time
+from typing import Any
+
+import torch
+
+from pipeline.checkpointing.divergence import DivergenceCheck
+from pipeline.cluster.cpu_limits import threads_per_worker
+from pipeline.cluster.world import World
+from pipeline.core.actions import Handlers
+from pipeline.core.trace import Recorder, shift
+from pipeline.data.batch_assignment import BatchAssignment
+from pipeline.data.epochs import DataPosition, Segments
+from pipeline.data.loader import (
+    DeviceNormalisable,
+    MicrobatchFeed,
+    MicrobatchSampler,
+    Samples,
+)
+from pipeline.data.loader_tuning import LoadingMonitor, default_loader_workers
+from pipeline.data.sampler import TrainSampler, ValidationSampler
+from pipeline.errors import UserError
+from pipeline.hetero.emulator.device import EmulatedDevice
+from pipeline.hetero.slowdowns import Slowdowns
+from pipeline.hetero.straggler import Straggler, make_straggler, slowed
+from pipeline.replicas.collectives import Collectives
+from pipeline.report.live_stats import LiveStats
+from pipeline.report.progress import LiveProgress
+from pipeline.report.summary import RankReport, peak_memory_bytes
+from pipeline.report.training_log import NullTrainingLog, TrainingLog
+from pipeline.schedules import program as schedules
+from pipeline.stage.build import make_stage
+from pipeline.stage.cuda_timer import CudaTimer, make_cuda_timer
+from pipeline.stage.executor import Executor, Hooks, look_ahead_for
+from pipeline.stage.run_ahead import run_ahead_limit
+from pipeline.stage.stage import Stage, StageOptions
+from pipeline.sync.registry import SERVED
+from pipeline.train.build_replicas import make_sync_components, plan_segments
+from pipeline.train.checkpoint_manager import CheckpointManager
+from pipeline.train.interrupts import Interrupts
+from pipeline.train.lr.scheduler import LRScheduler
+from pipeline.train.lr.user_scheduler import UserLRScheduler
+from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Task, is_stream
+from pipeline.train.stateful import (
+    LaggedNormState,
+    LossScaleState,
+    OptimizerState,
+    StageReplicaState,
+    Stateful,
+    States,
+    UpdatesState,
+    WeightsState,
+)
+from pipeline.train.user_optimizer import UserOptimizerState, check_splittable, choose_optimizer
+from pipeline.train.validation import run_interruptible_validation, run_validation, validation_hooks
+from pipeline.transport import device_waiter
+from pipeline.transport.protocol import Transport
+
+TRACED_ACTIONS = 100_000  # kept per rank by --trace, about 20 MB
+
+
+class Worker(ABC):
+    """One rank of a training run. `slowdowns` are those that --hetero simulates."""
+
+    def __init__(
+        self,
+        plan: RunPlan,
+        task: Task,
+        collectives: Collectives,
+        transport: Transport,
+        slowdowns: Slowdowns = NO_SLOWDOWNS,
+    ) -> None:
+        self.plan, self.task, self.collectives, self.transport = plan, task, collectives, transport
+        self.world, self.settings, self.step_schedule = collectives.world, plan.settings, plan.step_schedule
+        self.batches = plan.step_schedule.start  # done at the last sync point
+        self.samples, self.seconds = 0, 0.0  # trained by this pipeline, and the time that took
+        self.guard = RLock()  # held while the weights change, and while they are copied
+        self.assignment: BatchAssignment  # of the current segment
+        self._counted = 0  # batches that `samples` includes
+        self._intervals: list[tuple[float, float]] = []  # start and end of each segment
+        actions = TRACED_ACTIONS if self.settings.trace else 0
+        self.recorder = Recorder(
+            pipeline=self.world.pipeline, stage=self.world.stage, steps=self.settings.trace_steps, actions=actions
+        )
+        self.slowdowns = slowdowns
+        self.build()
+        if self.world.control is not None:
+            self.world.control.add_status_provider(self.status)
+
+    # --- what a loop supplies
+
+    @abstractmethod
+    def after_update(self, microbatch: int) -> None:
+        """Account for the optimiser step that ended with `microbatch`; the executor calls this on every rank."""
+
+    @abstractmethod
+    def rate_at(self, microbatch: int) -> float:
+        """Return the learning rate of the update that `microbatch` belongs to."""
+
+    @abstractmethod
+    def data_position(self, batches: int) -> DataPosition:
+        """Return where in the data a checkpoint after `batches` continues."""
+
+    @abstractmethod
+    def make_log(self) -> TrainingLog | NullTrainingLog:
+        """Return the log of the rank that computes the loss."""
+
+    def plan_segments(self) -> tuple[Segments, TrainSampler]:
+        """Return the segments of the run, and the sampler that divides the data into them."""
+        return plan_segments(self.plan, self.task, self.collectives)
+
+    # --- what both loops do
+
+    def _stop_clocks(self, started: float) -> None:
+        """Wait until all that was sent has left, and count the training time since `started`."""
+        self.transport.flush()
+        if self.cuda_timer is not None:
+            self.cuda_timer.settle()
+        self.live_stats.stop()
+        self.seconds += perf_counter() - started
+
+    def _validate(self, *, pipelines: int, pipeline: int, interruptible: bool = False) -> dict[str, float] | None:
+        """Validate on shard `pipeline` of `pipelines`; return the criterion's sums on the last stage, else {}.
+
+        If it is `interruptible`, a signal ends it early, and the result is None.
+        """
+        val, world = self.task.val, self.world
+        assert val is not None
+        sampler = ValidationSampler(
+            size=val.size,
+            batch_size=self.settings.batch_size_of(world.pipeline),
+            pipelines=pipelines,
+            pipeline=pipeline,
+        )
+        hooks = validation_hooks(
+            self._feed(val.inputs, sampler, 0, None, self._workers()) if world.stage == 0 else None,
+            self._feed(val.targets, sampler, 0, None, 0) if world.is_last_stage else None,
+            device=world.device,
+        )
+        if interruptible:
+            give_up = self.interrupts.pipeline_is_signalled
+            return run_interruptible_validation(
+                self.executor, self.transport, self.plan.spec, hooks, batches=sampler.count, give_up=give_up
+            )
+        program = schedules.forward_only(self.plan.spec, world.stage, range(sampler.count))
+        return run_validation(self.executor, self.transport, program, hooks)
+
+    def _workers(self) -> int:
+        """Return the number of processes that read inputs."""
+        return loader_workers(
+            self.settings.workers, self.plan, self.task, self.world, elastic=self.collectives.is_elastic
+        )
+
+    def _feed(
+        self, samples: Samples, sampler: MicrobatchSampler, start: int, stop: int | None, workers: int
+    ) -> MicrobatchFeed:
+        return MicrobatchFeed(
+            samples,
+            sampler,
+            start_microbatch=start,
+            stop_microbatch=stop,
+            workers=workers,
+            pin_memory=self.world.device.type == "cuda",
+            device=self.world.device,
+            timeout_s=self.world.timeout_s,
+        )
+
+    # --- status and report
+
+    @property
+    def was_already_complete(self) -> bool:
+        """Whether the resumed run had no step left."""
+        return self.step_schedule.start >= self.step_schedule.total_batches
+
+    def status(self) -> dict[str, Any]:
+        """Return this rank's live status, for `heturun top` and hang reports; safe to call from any thread."""
+        throughput, participants = self.live_stats.throughput(), self.replicas.participants()
+        return {
+            "rank": self.world.rank,
+            "standing": self.executor.flight_recorder.status(perf_counter()),
+            "pipeline": self.world.pipeline,
+            "stage": self.world.stage,
+            "device": str(self.world.device),
+            "trains": self.live_stats.trains,
+            "updates": self.live_stats.updates,
+            "pace": None if throughput is None else throughput._asdict(),
+            "together": participants.last_group,
+            "live": participants.live,
+            "lost": list(self.replicas.lost),
+            "loss": self.log.own_loss,
+            "memory_bytes": peak_memory_bytes(str(self.world.device)),
+        }
+
+    def report(self, *, steps: int | None = None) -> RankReport:
+        """Return this rank's report, with the spans of its last `steps` (None: all that were kept), in Unix time."""
+        offset, stats = time() - perf_counter(), self.replicas.sync_stats()
+        return RankReport(
+            rank=self.world.rank,
+            host=self.world.host,
+            device=str(self.world.device),
+            pipeline=self.world.pipeline,
+            stage=self.world.stage,
+            samples=self.samples,
+            seconds=self.seconds,
+            busy_s=self.executor.busy_s,
+            versions=self.stage.weights.versions,
+            peak_bytes=peak_memory_bytes(str(self.world.device)),
+            bytes_sent=self.transport.bytes_sent + self.replicas.reducer.bytes_sent + int(stats.get("mixed_bytes", 0)),
+            mixing={**stats, "lost": list(self.replicas.lost)} if stats else None,
+            stretches=tuple((begin + offset, end + offset) for begin, end in self._intervals),
+            spans=tuple(shift(self.recorder.spans(steps=steps), offset)),
+        )
+
+    def _busy_and_blocked_s(self) -> tuple[float, float]:
+        return self.executor.busy_s, self.replicas.sync_stats().get("replicas_s", 0.0)
+
+    # --- construction
+
+    def build(self) -> None:
+        plan, task, collectives, world = self.plan, self.task, self.collectives, self.world
+        self.stage = self._make_stage()
+        world.barrier("building the stages")
+        self.stage.name_of = lambda microbatch: self.assignment.name(microbatch)
+        self.segments, self.sampler = self.plan_segments()
+        components = make_sync_components(
+            plan,
+            collectives,
+            self.stage,
+            self.transport,
+            segments=self.segments,
+            sampler=self.sampler,
+            guard=self.guard,
+            on_consensus_distance=lambda update, distance: self.log.consensus(update, distance),
+            on_rejoin=lambda: self.log.joined(),
+            uneven=task.criterion.uneven,
+        )
+        self.replicas, self.interrupts = components.replicas, Interrupts(plan, collectives, components.replicas)
+        self._health, self.lr_scheduler = components.health, self._make_lr_scheduler()
+        self.cuda_timer = self._make_cuda_timer()
+        self._end_step = self.recorder.end_step if self.cuda_timer is None else self.cuda_timer.end_step
+        self.hooks = Hooks(
+            rate_at=self.rate_at,
+            updated=self.after_update,
+            record=self.recorder.record if self.cuda_timer is None else None,
+        )
+        self.executor = self._make_executor()
+        self._loading = LoadingMonitor(workers=self._workers(), busy_s=lambda: self.executor.busy_s)
+        self.progress = LiveProgress(world.control)
+        self.log: TrainingLog | NullTrainingLog = self.make_log() if world.is_last_stage else NullTrainingLog()
+        self.live_stats = LiveStats(self._busy_and_blocked_s, now=perf_counter)
+        norms = [LaggedNormState(self.executor.lagged_norm)] if plan.clips_with_lag else []
+        states = States([*_stage_states(self.stage), *norms, *self.lr_scheduler.stateful, *components.stateful])
+        self._divergence = DivergenceCheck(self.stage)
+        self.states, self.checkpoints = states, self.make_checkpoints(plan, states)
+        self.replica_state = StageReplicaState(
+            self.stage, states, self.executor, self.guard, self.checkpoints.load_replica_checkpoint
+        )
+
+    def make_checkpoints(self, plan: RunPlan, states: States) -> CheckpointManager:
+        return CheckpointManager(
+            plan,
+            self.task,
+            self.collectives,
+            stage=self.stage,
+            states=states,
+            replicas=self.replicas,
+            log=self.log,
+            guard=self.guard,
+            data_position=self.data_position,
+            divergence=self._divergence,
+        )
+
+    def _make_stage(self) -> Stage:
+        settings, spec = self.settings, self.plan.spec
+        options = StageOptions(
+            seed=settings.seed,
+            pipeline=self.world.pipeline,
+            amp=AMP[settings.amp],
+            recompute=settings.recompute,
+            channels_last=settings.channels_last,
+            compile=settings.compile,
+            deferred_batchnorm=settings.batchnorm == "deferred",
+            decay_norm_and_bias=not settings.no_decay_norm_bias,
+            max_norm=settings.clip_grad_norm,
+        )
+        stage = make_stage(
+            self.task.model,
+            self.plan.counts,
+            self.world.stage,
+            choose_optimizer(settings, self.task.optimizer, self.task.model, threads=self.world.identity.threads),
+            seed=settings.seed,
+            criterion=self.task.criterion,
+            in_flight=schedules.max_in_flight(self.plan.schedule, spec, self.world.stage),
+            stages_per_worker=spec.stages_per_worker,
+            device=self.world.device,
+            options=options,
+        )
+        check_splittable(stage.user_optimizer, workers=spec.workers)
+        if stage.weights.views and settings.synchroniser in SERVED:
+            view, base = (stage.weights.slots[slot].name for slot in next(iter(stage.weights.views.items())))
+            raise UserError(
+                f"{base} and {view} are two Parameters over the same memory, which the servers of --sync "
+                f"{settings.synchroniser} would train apart; choose another synchroniser"
+            )
+        return stage
+
+    def _make_lr_scheduler(self) -> LRScheduler | UserLRScheduler:
+        bound, add_up = self.stage.user_optimizer, self.collectives.sum_over_all
+        if bound is not None and bound.lr_factors is None:
+            return UserLRScheduler(bound, self.plan, self.task, add_up=add_up, guard=self.guard)
+        factor = bound.lr_factors[0] if bound is not None and bound.lr_factors else 1.0
+        return LRScheduler(self.plan, self.task, pipelines=self.world.num_pipelines, add_up=add_up, first_group=factor)
+
+    def _make_cuda_timer(self) -> CudaTimer | None:
+        if self.world.device.type != "cuda":
+            return None
+        return make_cuda_timer(
+            self.world.device,
+            record=self.recorder.record,
+            end_step=self.recorder.end_step,
+            waiter=device_waiter(self.world),
+        )
+
+    def _make_executor(self) -> Executor:
+        timing = self.task.emulated_timing
+        share = self.settings.batch_size_of(self.world.pipeline) / self.settings.batch_size  # times are the largest's
+        device = None
+        if timing is not None:
+            device = EmulatedDevice({op: each * share for op, each in timing.seconds.items()}, timing.clock)
+        straggler = make_straggler(
+            self.slowdowns,
+            self.world.row[self.world.stage],
+            seed=self.settings.seed,
+            device=self.world.device,
+            waiter=device_waiter(self.world),
+            clock=device,
+            waited=lambda: self.stage.waited_s if device is None else 0.0,  # a device computes while its host waits
+        )
+        return Executor(
+            self.stage,
+            self.transport,
+            position=self.world.stage,
+            spec=self.plan.spec,
+            hooks=self.hooks,
+            reducer=self.replicas.reducer,
+            mixer=self.replicas.mixer,
+            guard=self.guard,
+            ties=self.plan.ties,
+            wrap=partial(_slowed_down, device=device, straggler=straggler),
+            look_ahead=look_ahead_for(self.world.num_stages),
+            clock=self.cuda_timer,
+            run_ahead=run_ahead_limit(self.world.device, device_waiter(self.world)),
+        )
+
+
+def _stage_states(stage: Stage) -> list[Stateful]:
+    """Return the stage's stateful parts, in the order in which they are loaded."""
+    bound = stage.user_optimizer
+    optimizer = OptimizerState(stage) if bound is None else UserOptimizerState(bound, stage.weights)
+    parts: list[Stateful] = [WeightsState(stage), optimizer, UpdatesState(stage)]
+    if stage.options.amp is torch.float16:
+        parts.append(LossScaleState(stage.scaler))
+    return parts
+
+
+def _slowed_down(handlers: Handlers, *, device: EmulatedDevice | None, straggler: Straggler | None) -> Handlers:
+    """Wrap the executor's handlers so that they take as long as --emulate and --hetero say."""
+    if device is not None:
+        handlers = device.wrap(handlers)
+    return handlers if straggler is None else slowed(handlers, straggler)
+
+
+def input_ranks(world: World) -> list[int]:
+    """Return the ranks on this host that read inputs: its first stages."""
+    if world.launcher == "heturun":
+        places = world.places
+        here = [rank for rank, place in enumerate(places) if place.host == places[world.rank].host]
+    else:  # other launchers give a host consecutive ranks, whatever hosts the layout names
+        first = world.rank - world.local_rank
+        here = list(range(first, first + world.local_size))
+    return [rank for rank in here if rank % world.num_stages == 0]
+
+
+def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World, *, elastic: bool) -> int:
+    """Return the number of processes that read this rank's inputs: `given` (--workers), else the default."""
+    if is_stream(task.train):  # each process would read all of it, and many streams shard themselves by process
+        return 0
+    if given is not None:
+        return given
+    return default_loader_workers(
+        on_gpu=world.device.type == "cuda",
+        decodes=task.imagenet_style,
+        augments=isinstance(task.train.inputs, DeviceNormalisable),
+        spare_cores=(threads_per_worker(1) - world.local_size) // max(1, len(input_ranks(world))),
+        elastic_microbatches=plan.step_schedule.batches_per_epoch * plan.microbatches if elastic else None,
+    )
