@@ -58,7 +58,6 @@ def make_task(
             raise UserError(f"{given} was given with a model that is cut already; give it to heturun.cut")
         loss = None if model.recipe.loss is default_loss else model.recipe.loss
     module = model.recipe.template if isinstance(model, CutModel) else model
-    parts = settings.num_microbatches if val is None else 1  # validation does not split its batches
     prepared = prepare_data(
         module,
         data,
@@ -67,7 +66,7 @@ def make_task(
         count=count,
         collate=collate,
         seed=settings.seed,
-        microbatch_size=-(-settings.batch_size // parts),
+        microbatch_size=-(-settings.batch_size // settings.num_microbatches),
         example=model.recipe.batches if isinstance(model, CutModel) else example,
         conditions=trial_conditions(settings, world),
     )

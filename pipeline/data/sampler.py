@@ -375,31 +375,45 @@ def _sampler_fields(plan: TrainSampler) -> dict[str, Any]:
 class ValidationSampler:
     """One pipeline's contiguous, unshuffled part of the validation set; together they cover each sample once.
 
-    Pipelines may have different numbers of micro-batches (`count`, even 0), and each one's last may be short, so weight
-    results by their samples.
+    Pipelines may have different numbers of micro-batches (`count`, even 0), whose sizes differ, so weight results by
+    their samples.
+
+    Attributes:
+        microbatches, min_samples: a batch is split evenly, into parts no larger than this many micro-batches of a
+            whole batch are, unless one would then have fewer than `min_samples`.
     """
 
     size: int
     batch_size: int
     pipelines: int = 1
     pipeline: int = 0
+    microbatches: int = 1
+    min_samples: int = 1
 
     def __post_init__(self) -> None:
-        _check_positive(batch_size=self.batch_size)
+        _check_positive(batch_size=self.batch_size, microbatches=self.microbatches)
         _check_pipeline(self.pipeline, self.pipelines)
 
     @property
     def count(self) -> int:
         start, stop = self._range()
-        return -(-(stop - start) // self.batch_size)
+        batches, rest = divmod(stop - start, self.batch_size)
+        return batches * self._parts(self.batch_size) + (self._parts(rest) if rest else 0)
 
     def microbatch_length(self, microbatch: int) -> int:
         return len(self.keys(microbatch))
 
     def keys(self, microbatch: int) -> list[tuple[int, int]]:
         first, stop = self._range()
-        start = first + microbatch * self.batch_size
-        return [(0, index) for index in range(start, min(start + self.batch_size, stop))]
+        batch, part = divmod(microbatch, self._parts(self.batch_size))
+        first += batch * self.batch_size
+        length = max(0, min(self.batch_size, stop - first))
+        start, size = _even_part(length, self._parts(length), part)
+        return [(0, first + index) for index in range(start, min(start + size, length))]
+
+    def _parts(self, length: int) -> int:
+        largest = -(-self.batch_size // self.microbatches)
+        return max(1, min(-(-length // largest), length // self.min_samples))
 
     def _range(self) -> tuple[int, int]:
         start = self.size * self.pipeline // self.pipelines

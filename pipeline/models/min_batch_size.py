@@ -14,10 +14,16 @@ from pipeline.models.module_copies import private_copy
 from pipeline.models.replay.cut import CutModel
 
 
+def has_batch_norm(model: LayeredModel, *, without_statistics: bool = False) -> bool:
+    """Whether the model has a BatchNorm; one `without_statistics` normalises by the batch in evaluation too."""
+    parts = (part for module in model.skeletons for part in module.modules())
+    norms = (part for part in parts if isinstance(part, nn.modules.batchnorm._BatchNorm))
+    return any(not (without_statistics and norm.track_running_stats) for norm in norms)
+
+
 def least_samples(model: LayeredModel) -> int:
     """Try a forward of one sample; return 2 if the model has a BatchNorm and that fails, else 1."""
-    parts = (part for module in model.skeletons for part in module.modules())
-    if not any(isinstance(part, nn.modules.batchnorm._BatchNorm) for part in parts):
+    if not has_batch_norm(model):
         return 1
     if isinstance(model, CutModel):
         return model.recipe.least_samples

@@ -32,6 +32,7 @@ from pipeline.errors import UserError
 from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.hetero.straggler import Straggler, make_straggler, slowed
+from pipeline.models.min_batch_size import has_batch_norm
 from pipeline.replicas.collectives import Collectives
 from pipeline.report.live_stats import LiveStats
 from pipeline.report.progress import LiveProgress
@@ -140,6 +141,8 @@ class Worker(ABC):
             batch_size=self.settings.batch_size_of(world.pipeline),
             pipelines=pipelines,
             pipeline=pipeline,
+            microbatches=self.plan.microbatches,
+            min_samples=2 if has_batch_norm(self.task.model, without_statistics=True) else 1,
         )
         hooks = validation_hooks(
             self._feed(val.inputs, sampler, 0, None, self._workers()) if world.stage == 0 else None,
