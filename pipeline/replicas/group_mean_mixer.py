@@ -12,24 +12,19 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
+from torch import Tensor
 from typing_extensions import override
 
+from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.mixers import Mixer
 from pipeline.replicas.shm.carrier import SharedMemoryCarrier
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS
-from pipeline.sync.model_averaging.adpsgd import MatchedAdPsgd
-from pipeline.sync.model_averaging.partial_reduce import PartialReduce
-from pipeline.sync.protocol import BaseSynchroniser
+from pipeline.sync.comm_ops import Average
 
 SHORT_BACKWARD_S = 0.005  # about the time that forming a group takes on a busy host
 HISTORY_SIZE = 64  # backward passes
-
-
-def is_plain_group_mean(sync: BaseSynchroniser) -> bool:
-    """Whether every round of `sync` is a blocking average of the weights and nothing else; a subclass may do more."""
-    return type(sync) in (PartialReduce, MatchedAdPsgd) and sync.timing == "blocking"
 
 
 class BackwardTimes:
@@ -52,7 +47,7 @@ class BackwardTimes:
 
 
 class GroupMeanMixer(Mixer):
-    """A `Mixer` for weights on a CPU and a synchroniser that `is_plain_group_mean`; it gives the same results.
+    """A `Mixer` for weights on a CPU and a blocking synchroniser whose `mix_is_mean`; it gives the same results.
 
     Args:
         asks_early: whether a group may be requested before a short backward pass.
@@ -83,8 +78,8 @@ class GroupMeanMixer(Mixer):
 
     @override
     def _start(self) -> None:
-        context, carrier = self._comm_context, self._comm_context.carrier
-        if not isinstance(carrier, SharedMemoryCarrier) or not self._weights.is_one_buffer:
+        context = self._comm_context
+        if not self._weights.is_one_buffer:
             super()._start()
             return
         asked, self._asked = self._asked, None
@@ -98,9 +93,19 @@ class GroupMeanMixer(Mixer):
         with self._guard:
             x = self._weights.writable_weights()
         try:
-            carrier.average_in_place(x, group.members, group.round, generations=group.generations, guard=self._guard)
+            self._average_in_place(x, group)
         except GroupBroken:
             context.stats.record_broken()
         else:
             self._health.after_round(x)
             self._momentum.mixed(self._rate)
+
+    def _average_in_place(self, x: Tensor, group: Group) -> None:
+        """Replace x with the group's mean; if that raises, x is unchanged."""
+        carrier = self._comm_context.carrier
+        if isinstance(carrier, SharedMemoryCarrier):
+            carrier.average_in_place(x, group.members, group.round, generations=group.generations, guard=self._guard)
+            return
+        mean = self._comm_context.answer(Average(group, x))
+        with self._guard:
+            x.copy_(mean)

@@ -310,7 +310,7 @@ class ReceivingMixer(Mixer):
 
 
 class DirectMixer(Mixer):
-    """Mixer for blocking rounds over the weights alone, whose synchroniser keeps no reference to its input.
+    """Mixer for blocking rounds whose synchroniser `borrows_weights`.
 
     Nothing changes the weights during such a round, so it reads them in place instead of from a snapshot.
     """
@@ -323,7 +323,7 @@ class DirectMixer(Mixer):
 
     @override
     def _snapshot(self) -> Tensor:
-        return self._weights.flat_weights()
+        return self._weights.flat_weights() if self._weights.is_one_buffer else self._weights.read()
 
 
 class NullMixer(NoMixer):

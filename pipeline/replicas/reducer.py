@@ -35,8 +35,6 @@ from pipeline.replicas.unused import UnusedParameters
 from pipeline.stage.executor import WeightMixer
 from pipeline.stage.weights import Slot, Weights
 from pipeline.sync.comm_ops import CommGenerator
-from pipeline.sync.hierarchical import HierarchicalSynchroniser
-from pipeline.sync.parameter_server.dist_sync import DistSync
 from pipeline.sync.protocol import BaseSynchroniser, Part
 
 DEFAULT_BUCKET_BYTES = 4 << 20
@@ -205,7 +203,7 @@ def averages_gradients(sync: BaseSynchroniser) -> bool:
     """Return whether every update uses the mean of the replicas' gradients, compressed or not; a majority vote does
     not.
     """
-    return sync.acts_on == {"gradients"} and not getattr(sync, "one_vote_each", False)
+    return sync.acts_on == {"gradients"} and not sync.one_vote_each
 
 
 class SynchroniserReducer:
@@ -293,7 +291,7 @@ class SynchroniserReducer:
 
     def _share_in_team(self, counts: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
         """Where replicas mix weights or vote, only the members of a team average gradients."""
-        if not self._uneven or not isinstance(self._sync, HierarchicalSynchroniser):
+        if not self._uneven:
             return counts
         mean = drive_generator(self._sync.mean_of_counts(torch.stack(counts)), self._comm_context)
         return counts if mean is None else tuple(mean)
@@ -348,7 +346,7 @@ class SynchroniserReducer:
     def _combine(self, flat: Tensor, group: Group | None, unused: list[Part]) -> tuple[Tensor | None, list[Part]]:
         """Return the combined gradient, and those of the locally `unused` parameters that no replica used."""
         sync = self._sync
-        if isinstance(sync, DistSync) and unused:
+        if sync.reports_unused and unused:
             return drive_generator(sync.combine_without(flat, self._step, unused), self._comm_context) or (None, unused)
         generator = sync.combine(flat, self._step, group)
         if not self._parts:

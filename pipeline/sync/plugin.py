@@ -18,6 +18,7 @@ SWITCHED_BY: Mapping[str, tuple[str, ...]] = {
     "serves": ("answer",),
     "bounds_staleness": ("needs_refresh", "refresh"),
     "overlaps_push": ("send_early",),
+    "reports_unused": ("combine_without",),
 }
 
 

@@ -15,7 +15,7 @@ A new algorithm subclasses one base class and overrides one method: `BaseSynchro
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 from torch import Size, Tensor
@@ -75,6 +75,15 @@ class BaseSynchroniser(OldNames):
         overlaps_push: `send_early` is called during the backward.
         overlaps_pull: the result of `mix` or `combine` is the vector pulled from the servers, so the next forward may
             start while it is still arriving.
+        gossips: each replica exchanges with its neighbours in a topology, even where these are all the others.
+        one_vote_each: `combine` does not weight the replicas' gradients by their numbers of samples.
+        reports_unused: `combine_without` replaces `combine` when some parameters have no gradient.
+
+    Two further attributes save copies of the weights. They are promises about a class's own methods, so a subclass or
+    a wrapper has to repeat them (`declares`):
+
+        borrows_weights: no method keeps a reference to its x, which may therefore be the live weights.
+        mix_is_mean: `mix` is the group's mean and nothing else, so the mixer may compute it without calling `mix`.
     """
 
     acts_on: frozenset[ActsOn] = frozenset({"parameters"})
@@ -90,6 +99,11 @@ class BaseSynchroniser(OldNames):
     server_side_optimizer: bool = False
     overlaps_push: bool = False
     overlaps_pull: bool = False
+    gossips: bool = False
+    one_vote_each: bool = False
+    reports_unused: bool = False
+    borrows_weights: bool = False
+    mix_is_mean: bool = False
 
     def describe(self, stages: int, pipelines: int) -> str:
         """Check the configuration against the layout, and describe it for the start-up log ("" for nothing).
@@ -98,6 +112,14 @@ class BaseSynchroniser(OldNames):
             UserError: the configuration does not work with this layout.
         """
         return ""
+
+    def attach_stage(self, *, unused: Callable[[], Sequence[Part]], copies_results: bool) -> None:
+        """Learn about the stage; called once, when the job is built.
+
+        Args:
+            unused: returns the parameters that had no gradient in the last update, under `server_side_optimizer`.
+            copies_results: the results of `mix` and `refresh` are only read, so they may be part of the state.
+        """
 
     def begin(self, x: Tensor, parts: Sequence[Part] = (), context: ReplicaContext | None = None) -> None:
         """Initialise from this replica's weights x, (weights,), and the layout of the parameters in them.
@@ -130,6 +152,18 @@ class BaseSynchroniser(OldNames):
     def combine(self, gradient: Tensor, step: int, group: Group | None) -> CommGenerator[Tensor]:
         """Return the gradient for update `step`, given this replica's, (weights,); conventions as for `mix`."""
         return gradient
+        yield
+
+    def combine_without(
+        self, gradient: Tensor, step: int, unused: Sequence[Part]
+    ) -> CommGenerator[tuple[Tensor, list[Part]]]:
+        """`combine` for a replica that did not use these parameters; also returns those that no replica used."""
+        return gradient, list(unused)
+        yield
+
+    def mean_of_counts(self, counts: Tensor) -> CommGenerator[Tensor | None]:
+        """Return the mean loss normalisers, (counts,), of a team that averages its gradients; None without teams."""
+        return None
         yield
 
     def adopted(self) -> None:
@@ -219,6 +253,11 @@ class GradientSynchroniser(BaseSynchroniser):
     acts_on: frozenset[ActsOn] = frozenset({"gradients"})
     partners: Partners = "all"
     equal_batches: bool = True
+
+
+def declares(sync: BaseSynchroniser, promise: Literal["borrows_weights", "mix_is_mean"]) -> bool:
+    """Return whether the body of the synchroniser's own class sets this attribute."""
+    return vars(type(sync)).get(promise) is True
 
 
 def begin_anew(sync: BaseSynchroniser, x: Tensor, parts: Sequence[Part], context: ReplicaContext) -> None:

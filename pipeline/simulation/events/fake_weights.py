@@ -18,11 +18,12 @@ from pipeline.transport.protocol import Tensors
 class FakeWeights:
     """A worker's weights: a small vector that each update moves by a pseudo-random step.
 
-    The step stands for the gradient, so this class also serves a `SynchroniserReducer` as the stage's weights.
+    It stands in for a `Stage` and its `StageVector`, and the step for the gradient.
 
     Attributes:
         vectors: how many weight-sized vectors are concatenated in `x`.
         moved: the sum of all steps.
+        trained: stands in for the stage's `Weights`.
     """
 
     size, vectors = 2, 1
@@ -34,7 +35,7 @@ class FakeWeights:
         self.x = torch.tensor([1.0, float(stage)], dtype=torch.float64)
         self._seed, self._place = seed, (stage, pipeline)
         self._slot = SimpleNamespace(name="x", dtype=self.x.dtype)
-        self.weights = SimpleNamespace(slots=(self._slot,), gradients=[None])
+        self.trained = SimpleNamespace(slots=(self._slot,), gradients=[None], device=self.x.device)
         self.in_flight: list[int] = []
         self.updates = 0
         self.moved = torch.zeros_like(self.x)
@@ -52,9 +53,23 @@ class FakeWeights:
         self.x = self.x + delta
 
     @property
-    def count(self) -> int:
+    def weights(self) -> int:
         """The number of elements of the weights alone."""
         return self.x.numel() // self.vectors
+
+    @property
+    def is_one_buffer(self) -> bool:
+        return self.vectors == 1
+
+    def flat_weights(self) -> Tensor:
+        return self.x[: self.weights]
+
+    def writable_weights(self) -> Tensor:
+        self.x = self.x.clone()  # micro-batches in flight may hold the old one
+        return self.x
+
+    def unused(self) -> list[Part]:
+        return []
 
     def forward(self, microbatch: int, inputs: Tensors, *more: Any, **rest: Any) -> Tensors:
         self.in_flight.append(microbatch)
@@ -97,8 +112,8 @@ class FakeWeights:
         return {self._slot.name: flat}
 
     def update(self, rate: float) -> None:
-        (combined,) = self.weights.gradients
+        (combined,) = self.trained.gradients
         step = self.joined({}) if combined is None else combined
-        self.weights.gradients = [None]
+        self.trained.gradients = [None]
         self.updates += 1
         self.x, self.moved = self.x + step, self.moved + step

@@ -137,6 +137,8 @@ class JobRun:
     Attributes:
         done: how often each global batch was trained.
         means: (segment, stage) -> each replica's weights after the final average.
+        sync_points: segment -> the batches after which the workers have ended it.
+        written: the batches after which a pipeline has written a checkpoint.
         timeouts: the workers that have failed after a timeout, with the pipelines that were live then.
         scheduler: the group scheduler, made by `schedulers` when the job starts.
         watched: wraps a worker's action handlers, for tracing.
@@ -195,6 +197,8 @@ class JobRun:
         self._restarting = 0  # pipelines that will restart
         self.timeouts: list[tuple[VirtualWorker, tuple[int, ...]]] = []
         self.done: Counter[int] = Counter()
+        self.sync_points: defaultdict[int, set[int]] = defaultdict(set)
+        self.written: set[int] = set()
         self.means: defaultdict[tuple[int, int], list[Tensor]] = defaultdict(list)
         for pipeline in range(job.pipelines):
             self._start(pipeline, 0)
@@ -243,6 +247,12 @@ class JobRun:
         self.timeouts.append((worker, self.coordinator.state_machine.live))
         self.engine.at(self.engine.now, partial(self._kill, worker.place.pipeline, inf), worker.machine)
 
+    def left(self, worker: VirtualWorker, seconds: float) -> None:
+        """End the pipeline of a worker that has left the job, and restart it after `seconds`."""
+        self.engine.at(
+            self.engine.now + self._delay_s(), partial(self._kill, worker.place.pipeline, seconds), worker.machine
+        )
+
     # --- faults
 
     def _start(self, pipeline: int, incarnation: int) -> None:
@@ -259,7 +269,7 @@ class JobRun:
             self.coordinator.inject(fault.kind, fault.seconds)
             return
         if is_server(fault.pipeline):
-            if fault.kind != "stuck" and fault.kind != "diverged" and self._all_copies_count():
+            if (fault.kind == "killed" or fault.kind == "frozen" or fault.kind == "cut") and self._all_copies_count():
                 self.servers.inject(fault.pipeline - SERVERS, fault.kind, fault.seconds)
             return
         workers = self._of(fault.pipeline)
@@ -269,6 +279,8 @@ class JobRun:
             workers[fault.stage].client.line.cut(fault.seconds)
         elif fault.kind in ("stuck", "diverged"):
             workers[fault.stage].faults.append(fault)
+        elif fault.kind in ("checkpoint", "signalled"):
+            workers[fault.stage].interrupt(fault)
         elif fault.kind == "frozen":
             for worker in workers:
                 self.engine.freeze(worker.machine)
@@ -311,6 +323,7 @@ class JobRun:
 
     def stopped(self, worker: VirtualWorker, segment: int) -> None:
         self.means[segment, worker.place.stage].append(worker.numbers.read())
+        self.sync_points[segment].add(worker.segments.sync_points[segment])
 
     def footprint(self) -> object:
         """Return a value that must be equal in every run of this job: event count, end time, weights and batches."""

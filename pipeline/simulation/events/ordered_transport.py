@@ -8,17 +8,16 @@ launched until that round has ended.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import replace
 from typing import Any
 
 from typing_extensions import override
 
+from pipeline.core.actions import Action
 from pipeline.core.peers import Group
-from pipeline.replicas.mixers import FlatWeights, Mixer
-from pipeline.replicas.sync_driver import CommContext, Groups
+from pipeline.replicas.sync_driver import Groups
 from pipeline.simulation.events.transport import Pipe, PipeEnd
-from pipeline.sync.protocol import BaseSynchroniser
 from pipeline.transport.protocol import HOST_CHANNELS, Tensors
 
 
@@ -88,12 +87,14 @@ class OrderedPipeEnd(PipeEnd):
             raise RuntimeError(f"worker {self._worker} asks for its group while a pipeline transfer is in flight")
         self._in_round = True
 
-    def end_round(self) -> None:
+    def end_round(self, mix: Callable[[Action], object], action: Action) -> None:
+        """Carry out the mix action that ends a round."""
+        mix(action)
         self._in_round = False
 
 
-class _ObservedGroups:
-    """`Groups` that notify the transport when a group is requested."""
+class ObservedGroups:
+    """A coordinator client that notifies the transport when a group is requested."""
 
     def __init__(self, groups: Groups, transport: OrderedPipeEnd) -> None:
         self._groups, self._transport = groups, transport
@@ -104,26 +105,3 @@ class _ObservedGroups:
     def ready(self, step: int, scope: str = "") -> Future[Group]:
         self._transport.begin_round()
         return self._groups.ready(step, scope)
-
-
-class CheckedMixer(Mixer):
-    """A mixer that tells `transport` where its rounds begin and end."""
-
-    def __init__(
-        self,
-        weights: FlatWeights,
-        sync: BaseSynchroniser,
-        comm_context: CommContext,
-        *,
-        transport: OrderedPipeEnd,
-        **more: Any,
-    ) -> None:
-        super().__init__(
-            weights, sync, replace(comm_context, groups=_ObservedGroups(comm_context.groups, transport)), **more
-        )
-        self._transport = transport
-
-    @override
-    def mix(self) -> None:
-        super().mix()
-        self._transport.end_round()

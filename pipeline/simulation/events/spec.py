@@ -19,13 +19,17 @@ class Fault(NamedTuple):
 
     "killed": its processes exit, and restart after `seconds` if that is finite. "frozen": they are suspended. "cut":
     one stage's connection to the coordinator breaks, losing everything in flight. "stuck": one stage's next update
-    blocks, while its heartbeats go on. "diverged": that update makes its weights NaN. `pipeline` may also be a
-    parameter server (`pipeline.core.peers`), which is spared while it holds the only copy of a shard, or `COORDINATOR`,
-    which is replaced `seconds` after it was killed, or once it has been frozen for too long.
+    blocks, while its heartbeats go on. "diverged": that update makes its weights NaN.
+
+    Two kinds end a segment early, in an `interruptible` job. "checkpoint": one stage finds a timed checkpoint due.
+    "signalled": the same, but its team then leaves the job, and restarts after `seconds`.
+
+    `pipeline` may also be a parameter server (`pipeline.core.peers`), which is spared while it holds the only copy of a
+    shard, or `COORDINATOR`, which is replaced `seconds` after it was killed, or once it has been frozen for too long.
     """
 
     at: float
-    kind: Literal["killed", "frozen", "cut", "stuck", "diverged"]
+    kind: Literal["killed", "frozen", "cut", "stuck", "diverged", "checkpoint", "signalled"]
     pipeline: int
     stage: int
     seconds: float
@@ -38,6 +42,7 @@ class VirtualJob:
     Attributes:
         stages: the workers per pipeline; each holds `stages_per_worker` stages of the model.
         team: the number of pipelines that split every batch between them.
+        interruptible: whether it follows the protocol of jobs with --checkpoint, whose segments may end early.
         ordered: whether transfers between stages follow NCCL's rules.
         replica_transport: "tcp" or "nccl".
     """
@@ -57,6 +62,7 @@ class VirtualJob:
     epochs: int = 2
     accumulate: int = 1
     checkpoint_every: int | None = None
+    interruptible: bool = False
     forward_s: float = 0.001
     backward_s: float = 0.002
     hetero: Slowdowns = field(default_factory=Slowdowns)

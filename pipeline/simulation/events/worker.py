@@ -8,35 +8,33 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from math import nan
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from torch import Tensor
 
+from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.coordination.rpc.errors import JobOver
 from pipeline.coordination.rpc.messages import Hello, JobRules
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.peers import server
 from pipeline.data.batch_assignment import BatchAssignment
-from pipeline.data.batch_dispatch import BatchDispatcher
 from pipeline.data.epochs import Segments
 from pipeline.data.sampler import TrainSampler
 from pipeline.errors import CoordinatorLost, Fenced, PeerOverdue, TooFewReplicas
 from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.straggler import Straggler, slowed
 from pipeline.placement import Place
-from pipeline.replicas.background import BackgroundRunner, InlineRunner
+from pipeline.replicas.background import BackgroundRunner
+from pipeline.replicas.builder import ReplicaBuilder, ReplicaOptions, Runtime, StageParts
 from pipeline.replicas.carrier import mixes_on_device
-from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_group import ElasticGroup
-from pipeline.replicas.health import NO_CHECKS, ReplicaHealth
 from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.nccl.carrier import NcclCarrier
 from pipeline.replicas.parameter_server import sharding
 from pipeline.replicas.parameter_server.health_check import watch
 from pipeline.replicas.parameter_server.recovery import ServerRecovery
 from pipeline.replicas.protocol import Replicas
-from pipeline.replicas.reducer import SynchroniserReducer
 from pipeline.report.event_log import EventLog
 from pipeline.schedules.orders import Program, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -45,15 +43,16 @@ from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordin
 from pipeline.simulation.events.engine import Engine, Machine
 from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.nccl import VirtualNccl, VirtualPair
-from pipeline.simulation.events.ordered_transport import CheckedMixer, OrderedPipeEnd
+from pipeline.simulation.events.ordered_transport import ObservedGroups, OrderedPipeEnd
 from pipeline.simulation.events.p2p import VirtualCommunicator
 from pipeline.simulation.events.parameter_server import VirtualServers
 from pipeline.simulation.events.spec import Fault, VirtualJob
 from pipeline.simulation.events.transport import Pipe, PipeEnd
-from pipeline.stage.executor import Executor, Hooks, NoReducer, look_ahead_for
-from pipeline.sync.protocol import BaseSynchroniser, begin_anew, pushes_early
+from pipeline.stage.executor import Executor, Hooks, look_ahead_for
+from pipeline.sync.protocol import BaseSynchroniser
 
 WATCHDOG_TIMEOUTS = 2  # as in `pipeline.train.watchdog`
+ASK_EVERY_S = 0.02  # between the requests to end a segment early
 
 Watched = Callable[[Place, Handlers], Handlers]
 
@@ -70,6 +69,7 @@ class Simulation(Protocol):
     servers: VirtualServers
     nccl: VirtualNccl
     done: Counter[int]
+    written: set[int]
     watched: Watched
 
     @property
@@ -77,7 +77,12 @@ class Simulation(Protocol):
     def make_communicator(self, machine: Machine, place: Place) -> VirtualCommunicator: ...
     def stopped(self, worker: VirtualWorker, segment: int) -> None: ...
     def ended(self) -> None: ...
+    def left(self, worker: VirtualWorker, seconds: float) -> None: ...
     def timed_out(self, worker: VirtualWorker, error: PeerOverdue) -> None: ...
+
+
+class _Left(Exception):
+    """Ends a worker whose pipeline has left the job, and restarts after `args[0]` seconds."""
 
 
 class VirtualClock:
@@ -146,6 +151,7 @@ class VirtualWorker:
 
     executor_class = Executor
     replicas: Replicas
+    segments: Segments  # its own, since each worker learns of early ends for itself
     mixer: Mixer | NullMixer
 
     def __init__(self, run: Simulation, place: Place, pipe: Pipe, incarnation: int) -> None:
@@ -156,7 +162,8 @@ class VirtualWorker:
         self.ended = ""  # how it ended; empty while it runs
         self.position = "saying hello"
         self.faults: list[Fault] = []  # that strike at its next update
-        self.health = NO_CHECKS
+        self._interrupt: Fault | None = None  # until the next vote
+        self._elastic: ElasticReplicas | None = None
         self.ends: dict[int, int | None] = {}  # segment -> the first batch after it
         self._connect()
         run.engine.spawn(self.machine, self.live)
@@ -200,12 +207,15 @@ class VirtualWorker:
             if self.job.server_replicas > 1:
                 self._watch_servers()
             self._build(late=welcome.late)
-            self.train(segments=len(self.run.segments.sync_points))
+            self.train()
             self.ended = "finished"
         except JobOver:
             self.ended = "the job was over"
         except (CoordinatorLost, TooFewReplicas) as error:
             self.ended = f"{type(error).__name__}: {error}"
+        except _Left as left:
+            self.run.left(self, left.args[0])
+            return
         except PeerOverdue as error:
             self.run.timed_out(self, error)
             return
@@ -227,41 +237,10 @@ class VirtualWorker:
             engine.spawn(self.machine, watching)
 
     def _build(self, *, late: bool) -> None:
-        job, run, engine = self.job, self.run, self.run.engine
-        self.sync = sync = self._make_sync()
-        comm_context = self.elastic_group.comm_context
-        if job.has_fault("diverged"):
-            self.health = ReplicaHealth(self.client, weights=self.numbers.count, name=self.machine.name)
-        self.mixer = self._make_mixer() if "parameters" in sync.acts_on else NullMixer()
-        self.dispatcher = BatchDispatcher(
-            self.client,
-            self.transport,
-            stage=self.place.stage,
-            stages=job.stages,
-            accumulate=job.accumulate,
-        )
-        self.replicas = ElasticReplicas(
-            self.elastic_group,
-            late=late,
-            segments=run.segments,
-            plan=run.plan,
-            dispatcher=self.dispatcher,
-            sync=sync,
-            reducer=self._make_reducer() if "gradients" in sync.acts_on else NoReducer(),
-            mixer=self.mixer,
-            probe=ConsensusProbe(
-                self.client.gather, self.numbers.read, every=0, stages=job.stages, report=lambda *_: None
-            ),
-            begin=lambda: begin_anew(
-                sync, self.numbers.read()[: self.numbers.count], self.numbers.parts, comm_context.replica_context
-            ),
-            on_rejoin=lambda: None,
-            timeout_s=job.timeout_s,
-            follows_team_leader=self.place.pipeline % job.team > 0,
-            health=self.health,
-            now=engine.time,
-            pause=engine.sleep,
-        )
+        job, sync = self.job, self._make_sync()
+        self.sync, self.segments = sync, replace(self.run.segments)
+        self.replicas = replicas = self._elastic = self._make_builder().build(self.segments, self.run.plan, late=late)
+        self.mixer = replicas.mixer
         spec = job.shape(
             replicas=job.pipelines if "gradients" in sync.acts_on else 1,
             mixing=sync.every if "parameters" in sync.acts_on else 0,
@@ -273,59 +252,46 @@ class VirtualWorker:
     def _make_sync(self) -> BaseSynchroniser:
         return self.job.sync()
 
-    def _make_mixer(self) -> Mixer:
-        if mixes_on_device(self.job.replica_transport, self.sync):
-            return self._make_nccl_mixer()
-        blocking, engine = self.sync.timing == "blocking", self.run.engine
-        return Mixer(
-            self.numbers,
-            self.sync,
-            self.elastic_group.comm_context,
-            guard=nullcontext(),
-            background=InlineRunner() if blocking else VirtualBackgroundRunner(engine, self.machine),
-            early=self._make_early() if pushes_early(self.sync, norm=self.job.norm) else None,
-            now=engine.time,
-            health=self.health,
+    def _make_builder(self) -> ReplicaBuilder:
+        job, engine, numbers = self.job, self.run.engine, cast(Any, self.numbers)
+        return ReplicaBuilder(
+            sync=self.sync,
+            stage=StageParts(
+                weights=numbers.trained,
+                vector=numbers,
+                guard=nullcontext(),
+                early_gradients=cast(Any, partial(VirtualEarlyGradients, numbers)),
+            ),
+            group=self.elastic_group,
+            transport=self.transport,
+            runtime=Runtime(
+                now=engine.time,
+                pause=engine.sleep,
+                background=lambda what: VirtualBackgroundRunner(engine, self.machine),
+                nccl_carrier=self._make_nccl_carrier,
+            ),
+            options=ReplicaOptions(
+                timeout_s=job.timeout_s,
+                team=job.team,
+                accumulate=job.accumulate,
+                replica_transport=job.replica_transport,
+                interruptible=job.interruptible,
+                asks_early=self.run.rules.wait != "reference",
+                checks_finite=job.has_fault("diverged"),
+                norm=job.norm,
+            ),
         )
 
-    def _make_nccl_mixer(self) -> Mixer:
-        """Return a mixer with the real carrier over virtual communicators, which fail only when a peer is lost."""
+    def _make_nccl_carrier(self) -> NcclCarrier:
+        """Return the real carrier over virtual communicators, which fail only when a peer is lost."""
 
         def report(reason: str) -> None:
             raise RuntimeError(f"{self.machine.name} fell back to TCP: {reason}")
 
-        make_pair = partial(VirtualPair, self.run.nccl, self.machine)
-        carrier = NcclCarrier(self.elastic_group.p2p, self.numbers.x.device, make_pair, report=report)
-        make: Callable[..., Mixer] = Mixer
         if isinstance(self.transport, OrderedPipeEnd):
-            make = partial(CheckedMixer, transport=self.transport)
-        return make(
-            self.numbers,
-            self.sync,
-            replace(self.elastic_group.comm_context, carrier=carrier),
-            guard=nullcontext(),
-            background=InlineRunner(),
-            now=self.run.engine.time,
-            settle=self.transport.settle,
-            health=self.health,
-        )
-
-    def _make_early(self) -> Any:
-        if not self.sync.overlaps_push:
-            return None
-        return partial(VirtualEarlyGradients, self.numbers, VirtualBackgroundRunner(self.run.engine, self.machine))
-
-    def _make_reducer(self) -> SynchroniserReducer:
-        numbers: Any = self.numbers
-        return SynchroniserReducer(
-            numbers.weights,
-            numbers,
-            self.sync,
-            self.elastic_group.comm_context,
-            self.mixer,
-            self._make_early(),
-            now=self.run.engine.time,
-        )
+            self.elastic_group.client = cast(ClientApi, ObservedGroups(self.client, self.transport))
+        make_pair = partial(VirtualPair, self.run.nccl, self.machine)
+        return NcclCarrier(self.elastic_group.p2p, self.numbers.x.device, make_pair, report=report)
 
     def _make_executor(self, spec: PipelineSpec) -> None:
         self.spec = spec
@@ -347,6 +313,8 @@ class VirtualWorker:
         device = EmulatedDevice(durations, clock)
         straggler = Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=device)
         handlers = {**handlers, Op.UPDATE: partial(self._update_with_faults, handlers[Op.UPDATE])}
+        if isinstance(self.transport, OrderedPipeEnd):
+            handlers[Op.MIX] = partial(self.transport.end_round, handlers[Op.MIX])
         return self.run.watched(self.place, slowed(device.wrap(handlers), straggler))
 
     def _update_with_faults(self, update: Callable[[Action], object], action: Action) -> None:
@@ -363,12 +331,12 @@ class VirtualWorker:
 
     # --- training
 
-    def train(self, *, segments: int) -> None:
+    def train(self) -> None:
         """Make the calls of `Trainer.run` on the real `Replicas`; a test keeps the two loops equal."""
         replicas = self.replicas
         with replicas.rejoin_if_fenced():
             replicas.initial_sync(self)
-        while replicas.segment < segments:
+        while replicas.segment < len(self.segments.sync_points):
             with replicas.rejoin_if_fenced():
                 self.train_segment(replicas.begin_segment())
                 replicas.final_sync()
@@ -392,13 +360,47 @@ class VirtualWorker:
         self.counted = k + 1
 
     def on_sync_point(self, segment: int) -> None:
-        self.ends[segment] = self.dispatcher.end
+        assert self._elastic is not None
+        self.ends[segment] = self._elastic.k
         self.run.stopped(self, segment)
         if self.place.stage == self.job.stages - 1:
             # the next batch request ends the work of all stages alike
             with suppress(Fenced, CoordinatorLost, TooFewReplicas):
                 self.elastic_group.gather("sums", {"loss": 1.0}, scope="last", fold="sum")
-        self.replicas.size_and_index()
+        live, _ = self.replicas.size_and_index()
+        if self.job.interruptible:
+            self._vote_and_checkpoint(self._elastic, live)
+
+    # --- checkpoints, as in `pipeline.train.interrupts`
+
+    def interrupt(self, fault: Fault) -> None:
+        """Keep asking for an early end of the segment, until the next vote."""
+
+        def ask() -> None:
+            while self._interrupt is not None and not self.ended:
+                if self._elastic is not None:
+                    self._elastic.request_sync_point()
+                self.run.engine.sleep(ASK_EVERY_S)
+
+        if self.job.interruptible and self._interrupt is None:
+            self._interrupt = fault
+            self.run.engine.spawn(self.machine, ask)
+
+    def _vote_and_checkpoint(self, replicas: ElasticReplicas, live: int) -> None:
+        """Signalled teams leave after the checkpoint, unless no other would remain."""
+        fault, self._interrupt, team = self._interrupt, None, str(self.place.pipeline // self.job.team)
+        leaving = replicas.vote({team: fault.seconds} if fault and fault.kind == "signalled" else {}) or {}
+        batches = self.segments.sync_points[replicas.segment]
+
+        def write() -> None:
+            replicas.check_may_write()
+            self.run.written.add(batches)
+
+        if self.segments.checkpoints(replicas.segment):
+            replicas.run_on_writer(write, last=bool(leaving) or batches == self.segments.step_schedule.total_batches)
+        if team in leaving and len(leaving) * self.job.team < live:
+            replicas.leave()
+            raise _Left(leaving[team])
 
     # --- state for rejoining replicas
 

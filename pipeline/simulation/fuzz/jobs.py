@@ -7,6 +7,7 @@ The invariants:
 - Every live worker finishes.
 - Every batch is trained, and only once unless a pipeline was lost.
 - The stages of a pipeline end each segment at the same batch.
+- All workers agree on where a segment has ended early, and the last checkpoint is written.
 - Replicas are equal after a final average, and their mean equals the mean of all updates.
 - Replicas that share gradients do not drift apart.
 - Every parameter server has applied each acknowledged change exactly once, also after a loss and return.
@@ -14,8 +15,8 @@ The invariants:
 - A pipeline that hangs is dropped before any other times out, and one that diverges spoils no other.
 - A job is deterministic.
 
-A third of the jobs have blocking sends, and most of those mix over NCCL, whose rules are checked too
-(`ordered_transport.py`).
+Jobs with checkpoints have segments that end early, and pipelines that leave after a signal. A third of the jobs have
+blocking sends, and most of those mix over NCCL, whose rules are checked too (`ordered_transport.py`).
 """
 
 from __future__ import annotations
@@ -162,6 +163,9 @@ def random_case(seed: int) -> Case:
     case = _random_job(seed)
     count = (0, 0, 1, 1, 2, 4)[draw(seed, 7) % 6]
     faults = (*case.job.faults, *(_coordinator_fault(case.job, number) for number in range(count)))
+    if case.job.checkpoint_every is not None:
+        case = case.but(interruptible=True)
+        faults += tuple(_interrupt(case.job, number) for number in range(draw(seed, 12) % 4))
     if draw(seed, 9) % 6 == 0:
         stuck = (_worker_fault(case.job, "stuck", number) for number in range(1 + draw(seed, 10) % 2))
         return case.but(faults=(*faults, *stuck), timeout_s=STUCK_TIMEOUT_S)
@@ -174,6 +178,13 @@ def _worker_fault(job: VirtualJob, kind: Literal["stuck", "diverged"], number: i
     at, pipeline, stage, lasts = (draw(job.seed, 11, number, what) for what in range(4))
     seconds = (0.5, 1.5 * STUCK_TIMEOUT_S, inf, inf)[lasts % 4]
     return Fault(at % 100 / 2000, kind, pipeline % job.pipelines, stage % job.stages, seconds)
+
+
+def _interrupt(job: VirtualJob, number: int) -> Fault:
+    at, span, kind, pipeline, stage, lasts = (draw(job.seed, 13, number, what) for what in range(6))
+    within_s = (0.02, 0.05, 0.2, 1.5)[span % 4] + 20 * job.delay_s
+    place, seconds = (pipeline % job.pipelines, stage % job.stages), (0.0, 0.01, 0.1, 1.2)[lasts % 4]
+    return Fault(at % 1000 / 1000 * within_s, "checkpoint" if kind % 3 else "signalled", *place, seconds)
 
 
 def _coordinator_fault(job: VirtualJob, number: int) -> Fault:
@@ -263,12 +274,17 @@ def first_violation(case: Case) -> str:
     return violation
 
 
+def _harmful_faults(job: VirtualJob) -> list[Fault]:
+    """Return the faults that may cost a pipeline or a server."""
+    return [fault for fault in job.faults if fault.pipeline != COORDINATOR and fault.kind != "checkpoint"]
+
+
 def _violations(case: Case, run: JobRun) -> Iterator[str]:
     if run.unfinished():
         yield f"stuck: {'; '.join(run.unfinished())}"
         return
     workers = run.workers.values()
-    faults = [fault for fault in case.job.faults if fault.pipeline != COORDINATOR]
+    faults = _harmful_faults(case.job)
     lost = any(worker.elastic_group.lost for worker in workers)
     losses = lost or any(fault.kind != "cut" for fault in faults)
     if lost and not faults:
@@ -287,9 +303,20 @@ def _violations(case: Case, run: JobRun) -> Iterator[str]:
     if twice and not losses:
         yield f"batches {twice} were trained twice, although no pipeline was lost"
     yield from _replica_violations(case, run, losses=losses)
+    yield from _checkpoint_violations(run)
     for worker in workers:
         if worker.ended == "finished":
             yield from _server_violations(run, worker)
+
+
+def _checkpoint_violations(run: JobRun) -> Iterator[str]:
+    for segment, found in run.sync_points.items():
+        if len(found) > 1:
+            yield f"workers disagree on the end of segment {segment}: after {sorted(found)} batches"
+    schedule, trained = run.segments.step_schedule, any(worker.ended == "finished" for worker in run.workers.values())
+    last = schedule.total_batches
+    if run.job.interruptible and trained and schedule.checkpoints(last) and last not in run.written:
+        yield "the last checkpoint was not written"
 
 
 def _hang_violations(job: VirtualJob, run: JobRun) -> Iterator[str]:
@@ -298,7 +325,7 @@ def _hang_violations(job: VirtualJob, run: JobRun) -> Iterator[str]:
     for worker, live in run.timeouts:
         if worker.place.pipeline in live and worker.place.pipeline // job.team not in at_fault:
             yield f"{worker.machine.name} timed out, although it was healthy"
-    if all(fault.kind in ("stuck", "diverged") or fault.pipeline == COORDINATOR for fault in job.faults):
+    if all(fault.kind in ("stuck", "diverged") for fault in _harmful_faults(job)):
         for worker in run.workers.values():
             if worker.place.pipeline // job.team not in at_fault and worker.client.generation:
                 yield f"{worker.machine.name} was declared lost, although it was healthy"
@@ -306,7 +333,7 @@ def _hang_violations(job: VirtualJob, run: JobRun) -> Iterator[str]:
 
 def _replica_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[str]:
     # Other faults may leave a pipeline that has diverged without a healthy one to copy.
-    spared = sum(fault.pipeline != COORDINATOR for fault in case.job.faults) == 1
+    spared = len(_harmful_faults(case.job)) == 1
     for (segment, stage), found in run.means.items():
         if any(x.isnan().any() for x in found):
             if spared or not case.job.has_fault("diverged"):
@@ -362,7 +389,7 @@ def smaller(case: Case) -> Iterator[Case]:
         yield case.but(faults=job.faults[:at] + job.faults[at + 1 :])
     usual = Case.of()
     options = ("rules", "hetero", "delay_s", "accumulate", "checkpoint_every", "microbatches", "schedule", "sync")
-    for name in (*options, "replica_transport", "ordered"):
+    for name in (*options, "replica_transport", "ordered", "interruptible"):
         if name in overrides:
             yield case.but(**{name: DEFAULTS.get(name, getattr(usual.job, name))})
     for name, least in (("epochs", 1), ("stages", 1), ("pipelines", 1), ("samples", 20)):

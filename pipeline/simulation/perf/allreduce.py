@@ -142,14 +142,14 @@ class AllReduceWorker(TimedWorker):
             pipeline=self.place.pipeline,
             microbatches=job.microbatches,
         )
-        segments = Segments(
+        segments = self.segments = Segments(
             step_schedule=run.segments.step_schedule, pipelines=1, global_batches_per_epoch=plan.batches_per_epoch
         )
         self.reducer = TimedReducer(run.sums[self.place.stage], run.engine.time)
         self.mixer = NullMixer()
         self.replicas = AllReduceReplicas(NoReducer() if alone else self.reducer, plan, segments)
         self._make_executor(job.shape(replicas=job.pipelines, batches_per_epoch=plan.batches_per_epoch))
-        self.train(segments=len(segments.sync_points))
+        self.train()
         self.position = self.ended = "finished"
         run.ended()
 

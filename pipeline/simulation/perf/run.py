@@ -45,7 +45,6 @@ from pipeline.simulation.perf.p2p import Collectives, Exchanges, TimedAveragingC
 from pipeline.simulation.perf.program_cache import CachedProgram
 from pipeline.simulation.perf.transport import TimedPipe
 from pipeline.simulation.perf.worker import ConstantWeights, TimedWorker
-from pipeline.sync.decentralized.base import Gossip
 
 READY = name_of(JoinGroup)
 
@@ -139,7 +138,7 @@ class TimedRun(JobRun):
     def __init__(self, job: TimedJob, watched: Watched = lambda place, handlers: handlers) -> None:
         self._left, self._training = job.stages * job.pipelines, False
         sync = job.sync()
-        self.gossips = isinstance(sync, Gossip)  # in gossip, only some replicas may have all others as neighbours
+        self.gossips = sync.gossips  # in gossip, only some replicas may have all others as neighbours
         # shared by workers with the same program
         self.programs: dict[tuple[int, int, PipelineSpec], CachedProgram] = {}
         self.memo: dict[CollectiveKey, int] = {}  # see `MemoizedSynchroniser`

@@ -23,13 +23,11 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.core.actions import BACKWARD_SHARES, Action, Handlers, Op
-from pipeline.core.peers import Peer
 from pipeline.core.stateless_rng import shuffled
 from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.hetero.slowdowns import SLOWED
 from pipeline.hetero.straggler import Straggler, slowed
 from pipeline.placement import Place
-from pipeline.replicas.sync_driver import MixStats
 from pipeline.schedules.orders import Program, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import recomputed_stages
@@ -90,7 +88,7 @@ class ConstantWeights(FakeWeights):
     def __init__(self, vectors: int) -> None:
         self.size, self.vectors = self.COUNT * vectors, vectors
         self.x = torch.linspace(-1.0, 1.0, self.size)
-        self.weights = SimpleNamespace(slots=(), gradients=[])
+        self.trained = SimpleNamespace(slots=(), gradients=[], device=self.x.device)
         self.in_flight = []
 
     @override
@@ -112,7 +110,7 @@ class ConstantWeights(FakeWeights):
     @override
     def joined(self, parts: Mapping[str, Tensor]) -> Tensor:
         """Return arbitrary gradients."""
-        return self.read()[: self.count]
+        return self.read()[: self.weights]
 
     @override
     def parameters(self, flat: Tensor) -> dict[str, Tensor]:
@@ -137,17 +135,6 @@ def _together(seconds: Iterable[float | Sequence[float]]) -> Iterator[float]:
 def _by_stage(handlers: Mapping[int | None, Act]) -> Act:
     """Combine per-stage handlers into one that dispatches on the action's stage."""
     return handlers.get(None) or (lambda action: handlers[action.stage](action))
-
-
-class TimeOnlyStats(MixStats):
-    """Mixing statistics that count only time, without a lock."""
-
-    def met(self, size: int, participants: Iterable[Peer] = ()) -> None:
-        return None
-
-    def spent(self, *, waiting_s: float = 0.0, mixing_s: float = 0.0) -> None:
-        self._waited_s += waiting_s
-        self._mixed_s += mixing_s
 
 
 class TimedExecutor(Executor):
@@ -201,11 +188,6 @@ class TimedWorker(VirtualWorker):
     @override
     def _make_numbers(self) -> FakeWeights:
         return ConstantWeights(self.job.vectors)
-
-    @override
-    def _connect(self) -> None:
-        super()._connect()
-        self.elastic_group.stats = TimeOnlyStats()
 
     @override
     def _make_sync(self) -> BaseSynchroniser:

@@ -130,6 +130,7 @@ class Gossip(BaseSynchroniser, ABC):
 
     partners: Partners = "all"
     equal_batches: bool = True
+    gossips: bool = True
     at_sync_point: Literal["average", "keep"] = "keep"
     state_keys: frozenset[str] = frozenset()
     needs: ClassVar[frozenset[Trait]] = frozenset({"balanced"})

@@ -48,6 +48,10 @@ class DistAsync(ParameterServerSynchroniser):
         self._pulled: list[Tensor] = []  # weights pulled during the backward, last range first
 
     @override
+    def attach_stage(self, *, unused: Callable[[], Sequence[Part]], copies_results: bool) -> None:
+        self.unused = unused
+
+    @override
     def send_early(self, gradient: Tensor, start: int, step: int, *, learning_rate: float = 1.0) -> CommGenerator[None]:
         if self._begun:  # otherwise the servers may have no weights yet
             self._pulled.append((yield from self._step(gradient, start, step, learning_rate)))

@@ -31,6 +31,7 @@ class DistSync(ParameterServerSynchroniser):
     requests_own_group: bool = True
     overlaps_push: bool = True
     overlaps_pull: bool = True
+    reports_unused: bool = True
 
     def __init__(self, gradients: ParameterServerClient, *, batch_size: int = 1) -> None:
         super().__init__(gradients)
@@ -53,10 +54,10 @@ class DistSync(ParameterServerSynchroniser):
         group_joined = yield from self._offer_and_join(gradient, step)
         return (yield from self._served.mean(group_joined, gradient))
 
+    @override
     def combine_without(
         self, gradient: Tensor, step: int, unused: Sequence[Part]
     ) -> CommGenerator[tuple[Tensor, list[Part]]]:
-        """`combine` for a replica that did not use these parameters; also returns those that no replica used."""
         group_joined = yield from self._offer_and_join(gradient, step, unused)
         mean = yield from self._served.mean(group_joined, gradient)
         return mean, (yield from self._served.unused_by_all(group_joined, gradient, unused))

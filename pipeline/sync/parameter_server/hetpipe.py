@@ -14,7 +14,7 @@ the paper, and 1 / P for the mean over P pipelines. A segment is the part of a r
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil, inf
 
@@ -76,13 +76,11 @@ class HetPipe(ParameterServerSynchroniser):
         batch_size: the compressor sees updates in units of lr / batch_size, that is, as sums of gradients.
         checks: verify before every pull that the servers have the waves that the clock claims, and check the staleness
             of every forward against the bound.
-
-    Attributes:
-        lends_result: set by a caller that only reads the results of `mix` and `refresh`, which saves a copy.
     """
 
     partners: Partners = "none"
     bounds_staleness: bool = True
+    borrows_weights: bool = True
 
     def __init__(
         self,
@@ -100,7 +98,7 @@ class HetPipe(ParameterServerSynchroniser):
         self._length, self._staleness = length, staleness
         self._mean, self._push_every, self._batch_size = mean, push_every, batch_size
         self.timing, self._checks = timing, checks
-        self.lends_result = False
+        self._lends_result = False
         self._stage = 0
         self.waves = self._waves_of(1)
         self._max_staleness = 0.0  # the largest staleness of any forward, in micro-batches
@@ -116,6 +114,10 @@ class HetPipe(ParameterServerSynchroniser):
         waves = self._waves_of(stages)
         bound = "unbounded" if waves.bound == inf else f"{waves.bound:g}"
         return f"waves of {waves.length}, D = {self._staleness:g}: s_local {waves.local}, s_global {bound}"
+
+    @override
+    def attach_stage(self, *, unused: Callable[[], Sequence[Part]], copies_results: bool) -> None:
+        self._lends_result = copies_results
 
     # --- segments
 
@@ -177,7 +179,7 @@ class HetPipe(ParameterServerSynchroniser):
         before, self._pushed, self._incoming_clock = self._pushed, weights, clock
         if before is not None and before is not weights:  # they are the same after a push, which leaves nothing pending
             weights = sub(x[: self._count], before, out=before).add_(weights)
-        elif not self.lends_result:
+        elif not self._lends_result:
             return cat([weights, x[self._count :]])
         return weights if x.numel() == self._count else cat([weights, x[self._count :]])
 

@@ -14,6 +14,8 @@ from torch import Tensor
 from pipeline.coordination.groups.wait_policies import BURST
 from pipeline.coordination.rpc.messages import JoinGroup
 from pipeline.hetero.parse import parse_profile
+from pipeline.replicas.group_mean_mixer import GroupMeanMixer
+from pipeline.replicas.mixers import DirectMixer, Mixer
 from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.job import Fault, JobRun, VirtualJob
 from pipeline.simulation.events.spec import COORDINATOR
@@ -128,7 +130,47 @@ def test_regression_cases_keep_all_invariants(story: str) -> None:
 def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:
     case = random_case(seed)
     faults = tuple(fault for fault in case.job.faults if fault.pipeline != COORDINATOR)
-    assert not first_violation(case.but(ordered=False, replica_transport="tcp", faults=faults))
+    assert not first_violation(case.but(ordered=False, replica_transport="tcp", interruptible=False, faults=faults))
+
+
+@pytest.mark.parametrize("sync, mixer", [("preduce", GroupMeanMixer), ("hetpipe", DirectMixer), ("adpsgd", Mixer)])
+def test_virtual_jobs_get_the_mixers_of_real_jobs(sync: str, mixer: type) -> None:
+    run = JobRun(Case.of(sync=sync).job).run(LONGEST_S)
+    assert {type(worker.mixer) for worker in run.workers.values()} == {mixer}
+
+
+def test_a_subclass_of_partial_reduce_has_its_own_mix_called() -> None:
+    steps = []
+
+    class Counted(PartialReduce):
+        def mix(self, x: Tensor, step: int, *more: Any, **rest: Any) -> Any:
+            steps.append(step)
+            return super().mix(x, step, *more, **rest)
+
+    run = JobRun(VirtualJob(sync=Counted, epochs=1)).run(LONGEST_S)
+    assert len(steps) == sum(worker.numbers.updates for worker in run.workers.values()) == 24
+
+
+INTERRUPTED = Case.of(
+    stages=2,
+    pipelines=3,
+    samples=480,
+    checkpoint_every=0,
+    interruptible=True,
+    faults=(Fault(0.01, "signalled", 2, 1, 0.05), Fault(0.04, "checkpoint", 0, 0, 0.0)),
+)
+
+
+def test_a_signalled_pipeline_leaves_at_an_early_checkpoint_and_rejoins_after_another() -> None:
+    run = JobRun(INTERRUPTED.job).run(LONGEST_S)
+    assert len(run.written) == 3 and run.workers[0, 0].elastic_group.lost == [2]
+    assert run.workers[2, 0].incarnation == 1 and run.workers[2, 0].numbers.updates > 0
+    assert run.done == dict.fromkeys(range(120), 1) and not first_violation(INTERRUPTED)
+
+
+def test_a_pipeline_that_has_missed_an_early_end_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pipeline.replicas.elastic.ElasticReplicas._catch_up_on_cuts", lambda self, segment: None)
+    assert first_violation(INTERRUPTED)
 
 
 OVER_NCCL = {"stages": 3, "pipelines": 3, "ordered": True, "replica_transport": "nccl", "delay_s": 0.005}
@@ -226,7 +268,7 @@ def test_failing_case_is_shrunk(capsys: pytest.CaptureFixture[str]) -> None:
 
 # --- the cost of stragglers
 
-FORWARD_S, BACKWARD_S = 0.001, 0.002
+FORWARD_S, BACKWARD_S = 0.003, 0.006  # too long a backward for a group to be requested before it
 STEP_S = FORWARD_S + BACKWARD_S
 
 

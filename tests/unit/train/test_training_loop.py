@@ -48,7 +48,7 @@ class RecordingReplicas:
 @pytest.mark.parametrize("fenced_at", range(len(SEGMENT) + 1))
 def test_trainer_and_simulator_make_the_same_calls_wherever_a_pipeline_is_fenced(fenced_at: int) -> None:
     expected = [*WHOLE_RUN[: fenced_at + 1], "rejoin", *SEGMENT, *SEGMENT]
-    for loop in (Trainer.run, lambda worker: VirtualWorker.train(worker, segments=2)):
+    for loop in (Trainer.run, VirtualWorker.train):
         replicas = RecordingReplicas(fenced_at)
         worker: Any = mock.Mock(
             replicas=replicas,
