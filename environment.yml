@@ -44,3 +44,9 @@ dependencies:
       - "ruff==0.17.*"
       - "setuptools>=70.1"
       - "types-PyYAML"
+      # optional extras
+      - "bitsandbytes>=0.50"
+      - "torchao>=0.16"
+      - "wandb>=0.22.3"
+      - "mlflow-skinny>=3.5"
+      - "trl>=0.29"

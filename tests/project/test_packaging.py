@@ -32,6 +32,16 @@ def normalize(requirement: str) -> str:
     return re.sub(r"\s*([<>=~!;,]+)\s*", r"\1", requirement.strip())
 
 
+def extras() -> list[str]:
+    """Return the requirements of the optional features."""
+    optional = project()["project"]["optional-dependencies"]
+    return [entry for name, entries in optional.items() if name != "dev" for entry in entries]
+
+
+def test_the_tests_install_every_extra() -> None:
+    assert extras() and set(extras()) <= set(project()["project"]["optional-dependencies"]["dev"])
+
+
 def test_conda_users_get_the_same_dependencies_as_pip_users() -> None:
     described = yaml.safe_load((ROOT / "environment.yml").read_text(encoding="utf-8"))
     conda = [entry for entry in described["dependencies"] if isinstance(entry, str)]
@@ -62,7 +72,7 @@ def test_the_command_that_is_installed_is_heturun() -> None:
 
 
 # modules whose distribution has another name
-DISTRIBUTIONS = {"yaml": "pyyaml", "sklearn": "scikit-learn", "zmq": "pyzmq"}
+DISTRIBUTIONS = {"yaml": "pyyaml", "sklearn": "scikit-learn", "zmq": "pyzmq", "mlflow": "mlflow-skinny"}
 TRANSITIVE = {"numpy": "torchvision", "PIL": "torchvision"}  # modules that come with a dependency
 
 
@@ -84,7 +94,8 @@ def test_the_top_level_datasets_directory_imports_only_our_code() -> None:
 
 @pytest.mark.parametrize("pattern", ["heturun/**/*.py", "pipeline/**/*.py"])
 def test_every_import_is_declared(pattern: str) -> None:
-    declared = {re.split(r"[^\w.-]", normalize(entry))[0].lower() for entry in project()["project"]["dependencies"]}
+    entries = [*project()["project"]["dependencies"], *extras()]
+    declared = {re.split(r"[^\w.-]", normalize(entry))[0].lower() for entry in entries}
     wanted = [(file, TRANSITIVE.get(name, DISTRIBUTIONS.get(name, name))) for file, name in foreign_imports(pattern)]
     assert wanted, f"no imports in {pattern}: has it moved?"
     assert [pair for pair in wanted if pair[1] not in declared] == []
