@@ -106,6 +106,15 @@ def put_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
     put_missing_state(model, weights)
 
 
+def copy_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
+    """Copy these values into the memory of the model's tensors, except those that are on another stage."""
+    values = values_by_id(model, weights)
+    for _, tensor in named_state(model):
+        if (value := values.pop(id(tensor), None)) is not None and not tensor.is_meta:
+            tensor.detach().copy_(value)
+    put_missing_state(model, weights)
+
+
 def put_missing_state(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
     """Give the model its extra state, and the buffers that were None or have become None."""
     device = next((each.device for each in model.parameters() if not each.is_meta), None)

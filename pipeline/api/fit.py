@@ -18,6 +18,7 @@ from typing_extensions import override
 
 from pipeline.api.cut import is_on_meta
 from pipeline.api.final_weights import Weights, collect_weights, put_weights, stage_weights
+from pipeline.api.generation import Generation
 from pipeline.api.initial_weights import share_initial_weights
 from pipeline.api.job import join_job, report_uncaught_errors
 from pipeline.api.options import Options, resolve_options
@@ -187,7 +188,14 @@ def _run(model: nn.Module | LayeredModel, task: Task, settings: Settings, world:
     if hooks.module is not None:
         names = dict(hooks.module.named_parameters(remove_duplicate=False))  # it has the rest, if it was trained itself
         put_weights(hooks.module, {k: v for k, v in hooks.own.items() if k in names or world.identity.threads})
-    return Result(steps=hooks.steps, val_losses=hooks.val_losses, settings=settings, weights=hooks.all, _model=model)
+    return Result(
+        steps=hooks.steps,
+        val_losses=hooks.val_losses,
+        settings=settings,
+        weights=hooks.all,
+        _model=model,
+        _generation=hooks.generation,
+    )
 
 
 class _FitHooks(RunHooks):
@@ -205,6 +213,7 @@ class _FitHooks(RunHooks):
         self.module = _module_of(model)
         self._on_meta = is_on_meta(self.module)
         self._copies: list[Stage] = []  # the first pipeline's stages, if they train copies of the module
+        self.generation = Generation(model if self.module is None else self.module)
         self.own: Weights = {}
         self.all: Weights | None = None
         self.steps, self.val_losses = 0, tuple[float, ...]()
@@ -215,6 +224,8 @@ class _FitHooks(RunHooks):
 
     @override
     def after_load(self, trainer: Trainer) -> None:
+        if self.module is not None:
+            self.generation = Generation(self.module, trainer)
         if trainer.world.identity.threads and trainer.world.pipeline == 0:
             self._copies.append(trainer.stage)
         if not self._one_process and trainer.world.num_stages > 1 and self.module is not None:

@@ -16,13 +16,15 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from pipeline.api.cut import trial_conditions
+from pipeline.api.cut import is_on_meta, stored_weights, trial_conditions
+from pipeline.api.final_weights import copy_weights
 from pipeline.api.fit import check_start, describe_batch
+from pipeline.api.generation import Generation
 from pipeline.api.job import chief_host, join_job, report_uncaught_errors
 from pipeline.api.loop_checkpoints import LoopCheckpoints, kept_group_options
 from pipeline.api.loop_data import Collated, LoopData, collated, split_batch
 from pipeline.api.loop_options import check_loop_launcher, check_loop_options
-from pipeline.api.loop_rank import EXPORT, LoopRank
+from pipeline.api.loop_rank import EXPORT, GENERATE, LoopRank
 from pipeline.api.options import resolve_options
 from pipeline.api.result import Result
 from pipeline.checkpointing.resume import ResumeState
@@ -296,6 +298,39 @@ class Pipeline:
         live = range(world.num_pipelines) if self._started is None else self._rank.trainer.replicas.participants().live
         ranks = (rank for rank in range(world.size) if rank // world.num_stages in live)
         return world.rank == min(ranks, key=lambda rank: (world.places[rank].host != chief, rank), default=None)
+
+    def generate(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the result of the model's `generate` in evaluation mode, on all ranks of this pipeline.
+
+        They all call it with the same arguments, at any point of the loop. Other pipelines need not call it.
+
+        Raises:
+            UserError: another rank of the pipeline does not, or the model is on the meta device and not cut yet.
+        """
+        with self._call():
+            if self._started is None:
+                self._fill_whole_model("generate")
+        if self._started is None:
+            return Generation(self._model)(args, kwargs)
+        with logging_rank(self.rank):  # not in `_call`, since sampling must advance the random generators
+            return self._started.generation(args, kwargs, join_export=self._join_export)
+
+    def _join_export(self) -> None:
+        with self._call():
+            if self._pass is not None and self._pass.is_left:
+                self._end_pass(finished=False)
+            self._rank.agree(GENERATE)
+
+    def _fill_whole_model(self, action: str) -> None:
+        """Give the model that is not cut yet the weights that it is to start from."""
+        if is_on_meta(self._model):
+            raise UserError(f"pipe.{action} was called before the model has its weights; train or evaluate first")
+        if self._resume is not None:
+            copy_weights(self._model, self._checkpoints.weights(self._resume))
+        elif self.settings.init is not None:
+            copy_weights(
+                self._model, {k: read() for k, read in stored_weights(self._model, self.settings.init).items()}
+            )
 
     # --- between two passes
 

@@ -16,6 +16,7 @@ from typing_extensions import override
 
 from pipeline.api.cut import cut_for_run, is_on_meta
 from pipeline.api.final_weights import collect_weights, stage_weights
+from pipeline.api.generation import Call, Generation
 from pipeline.api.initial_weights import share_initial_weights
 from pipeline.api.loop_data import placeholder_split
 from pipeline.api.own_module import redirect_dispatch_hooks
@@ -37,6 +38,7 @@ from pipeline.train.startup import join_replicas, open_worker, prepare_run
 from pipeline.train.stepped import SteppedTrainer
 
 EXPORT = "export "  # the start of the action that also names the path
+GENERATE = "generate"  # the action of a rank that only takes part in an export, before it generates
 REBUILD = "rebuild"  # beside an action: the model has other trained parameters than the stage
 
 
@@ -89,6 +91,7 @@ class LoopRank:
         settings, collectives = join_replicas(settings, world)
         self.trainer, machine = open_worker(SteppedTrainer, settings, task, collectives, hooks=_ShareWeights(task))
         self._cleanup.enter_context(machine.until_preempted())
+        self.generation = Generation(model, self.trainer)
         self._note_parameters()
 
     def _note_parameters(self) -> None:
@@ -114,7 +117,9 @@ class LoopRank:
         ]
         for name, is_new in changed:
             self._check_may_change(name, is_new)
-        if not self.trainer.collectives.is_elastic and self.agree("step", rebuild=bool(changed)):
+        if self.trainer.collectives.is_elastic:
+            self.generation.announce(Call.OTHER)
+        elif self.agree("step", rebuild=bool(changed)):
             self.trainer.rebuild(self._new_task)
             self._note_parameters()
 
@@ -155,6 +160,8 @@ class LoopRank:
             UserError: on all ranks, if they differ otherwise, or the export fails.
         """
         while True:
+            if action != GENERATE:
+                self.generation.announce(Call.EXPORT if action.startswith(EXPORT) else Call.OTHER)
             actions = self.trainer.collectives.sum_over_all({action: 1.0, REBUILD: float(rebuild)})
             is_asked = bool(actions.pop(REBUILD, 0.0))
             exports = sorted(each for each in actions if each.startswith(EXPORT))
@@ -168,7 +175,7 @@ class LoopRank:
                 self.trainer.average_statistics()
             if exports:
                 self._export(Path(exports[0].removeprefix(EXPORT)))
-            if not exports or action in exports:
+            if not exports or action in (*exports, GENERATE):
                 return is_asked
 
     def _export(self, path: Path) -> None:

@@ -13,6 +13,7 @@ from torch import nn
 
 from pipeline.api.export import export_model
 from pipeline.api.final_weights import IS_NONE
+from pipeline.api.generation import Generation
 from pipeline.core.log import get_logger
 from pipeline.models.layered import LayeredModel
 from pipeline.settings import Settings
@@ -37,6 +38,7 @@ class Result:
     settings: Settings = field(repr=False)
     weights: Mapping[str, Any] | None = field(default=None, repr=False)
     _model: nn.Module | LayeredModel = field(repr=False)
+    _generation: Generation | None = field(default=None, repr=False)
     _unset: dict[str, Any] = field(default_factory=dict, init=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -54,6 +56,16 @@ class Result:
     def val_loss(self) -> float | None:
         """The loss of the last validation, if there was one."""
         return self.val_losses[-1] if self.val_losses else None
+
+    def generate(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the result of the trained model's `generate` in evaluation mode, on all ranks of this pipeline.
+
+        They all call it with the same arguments, and each computes its own stage. Other pipelines need not call it.
+
+        Raises:
+            UserError: another rank of the pipeline does not, or the model has no `generate`.
+        """
+        return (self._generation or Generation(self._model))(args, kwargs)
 
     def export(self, path: str | os.PathLike[str]) -> Path | None:
         """Write the final weights atomically on the main rank, and return where. Other ranks return None at once.

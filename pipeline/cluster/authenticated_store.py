@@ -141,6 +141,11 @@ class AuthenticatedStore(Store):
         self._clones.append(copy)
         return copy
 
+    def detach(self) -> None:
+        """Let go of the inner store, which a connected Gloo group would otherwise keep open."""
+        for store in (self, *self._clones):
+            store._inner = None
+
     def _timed(self) -> Any:
         """Return the inner store with this store's timeout, which C++ sets without notifying Python."""
         if self._inner.timeout != self.timeout:

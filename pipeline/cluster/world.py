@@ -386,6 +386,10 @@ class World:
         """Create a process group. All ranks of the job must create all groups, in the same order."""
         return dist.new_group(list(ranks), timeout=timedelta(seconds=self.timeout_s), backend=backend)
 
+    def store_of_pipeline(self, name: str) -> Any:
+        """Return a part of the store for the workers of this pipeline, if it has a `pipeline_group`."""
+        return PrefixStore(f"{name} {self.pipeline}", self._pipeline_store if self.store is None else self.store)
+
     def pipeline_group(self) -> dist.ProcessGroup | None:
         """Return the process group of this pipeline's stages, after `connect`; None for one stage or for threads."""
         found: dist.ProcessGroup | None = self._pipeline_group

@@ -160,5 +160,5 @@ def _one_by_one(function: Any, args: Sequence[Any], kwargs: Any) -> Any:
 def _no_value(tensor: Released) -> UserError:
     return UserError(
         f"{tensor._location}, so this rank cannot read or save its value; write all weights with export, or skip "
-        "the tensors whose is_meta is True"
+        "the tensors whose is_meta is True; to run the model, use generate of the Result or the Pipeline"
     )

@@ -202,7 +202,7 @@ class Run(TorchFunctionMode):
         result, hook_calls, attributes = self._event(unit.path, None, arguments, partial(self._compute, unit, call))
         if replayed:
             for part, args, kwargs, *output in hook_calls:
-                _call_hooks(unit.parts[part], args, kwargs, output, _ReadOnly(self._missing))
+                call_hooks(unit.parts[part], args, kwargs, output, self._missing)
             for path, name, value in attributes:
                 module = unit.module.get_submodule(path)
                 if ".".join(filter(None, (unit.path, path, name))) not in self._plan.carried:
@@ -361,16 +361,19 @@ def _hook_tables(module: nn.Module) -> tuple[tuple[Any, Callable[..., Any]], ...
     )
 
 
-def _call_hooks(module: nn.Module, args: Any, kwargs: Any, output: list[Any], mode: _ReadOnly) -> None:
+def call_hooks(
+    module: nn.Module, args: Any, kwargs: Any, output: list[Any], missing: Callable[[Tensor], str | None]
+) -> None:
     """Call a skipped module's forward hooks, by which transformers collects hidden states and router logits.
 
     Args:
         output: the module's result as its only item; empty to call the pre-hooks.
+        missing: what a tensor stands for, if its value is on another stage.
     """
     hooks = module._forward_hooks if output else module._forward_pre_hooks
     with_kwargs = module._forward_hooks_with_kwargs if output else module._forward_pre_hooks_with_kwargs
     for key, hook in list(hooks.items()):
-        with suppress(_NoValue), mode:
+        with suppress(_NoValue), _ReadOnly(missing):
             result = hook(module, args, *([kwargs] if key in with_kwargs else []), *output)
             output = [result] if output and result is not None else output
 

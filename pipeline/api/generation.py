@@ -1,0 +1,114 @@
+"""`generate` of `Pipeline` and `Result`: the model's own method, on the stages of one pipeline."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from enum import IntEnum
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
+
+from pipeline.api.lockstep import Lockstep, checksum
+from pipeline.api.own_module import redirect_dispatch_hooks
+from pipeline.cluster.stage_link import StageLink
+from pipeline.errors import PeerLost, UserError
+from pipeline.models.modes import saved_modes
+from pipeline.models.replay.cut import CutModel
+from pipeline.models.tensor_access import tensors_in
+from pipeline.train.trainer import Trainer
+
+_ALL_RANKS = "all ranks of a pipeline must call it, so branch on is_main only to print the result"
+
+
+class Call(IntEnum):
+    """What a rank is about to do."""
+
+    GENERATE, EXPORT, OTHER = range(3)
+
+
+class Generation:
+    """Generates with a model that `trainer` holds one stage of; all ranks construct it. It outlives the trainer.
+
+    Without a trainer, the model is whole, and stays on its device.
+    """
+
+    def __init__(self, model: object, trainer: Trainer | None = None) -> None:
+        self._model, self._link = model, None
+        self._device = None if trainer is None or trainer.world.identity.threads else trainer.world.device
+        cut = None if trainer is None else trainer.task.model
+        if trainer is not None and isinstance(cut, CutModel) and hasattr(model, "generate"):
+            self._plan, self._borrowed = cut.recipe.plan, {id(loan.leaf) for loan in trainer.stage.borrowed}
+            self._link = None if trainer.world.pipeline_group() is None else StageLink(trainer.world)
+
+    def announce(self, call: Call) -> None:
+        """Tell the pipeline's other ranks of a call other than `generate`, which a rank that is in there must know.
+
+        That rank takes part in an export. For any other call it gets an error, and is waited for.
+        """
+        while self._link is not None:
+            calls = {each for each, _ in self._link.gather([call, 0])}
+            if Call.GENERATE not in calls or Call.EXPORT in calls:
+                return
+
+    def __call__(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], *, join_export: Callable[[], object] = lambda: None
+    ) -> Any:
+        """Return the result of the model's `generate` in evaluation mode; a tensor is on the device of the inputs.
+
+        Raises:
+            UserError: the model has no such method, or the pipeline's ranks do not make the same call.
+        """
+        model = self._model
+        if not isinstance(model, nn.Module) or not hasattr(model, "generate"):
+            raise UserError(f"{type(model).__name__} has no generate method; give it one, or use a model that has")
+        if self._link is not None:
+            self._meet(self._link, _fingerprint(args, kwargs), join_export)
+        device = self._device or next((each.device for each in model.parameters()), torch.device("cpu"))
+        inputs = tensors_in((args, kwargs))
+        # The class's method, since a caller may have put `pipe.generate` in its place.
+        method = partial(type(model).generate, model) if hasattr(type(model), "generate") else model.generate
+        with torch.inference_mode(False), torch.no_grad(), _evaluating(model, self._device):
+            args, kwargs = tree_map_only(Tensor, lambda each: each.to(device, copy=True), (args, kwargs))
+            call = partial(method, *args, **kwargs)
+            result = Lockstep(model, self._plan, self._link, device, self._borrowed)(call) if self._link else call()
+        return result.to(inputs[0].device) if inputs and isinstance(result, Tensor) else result
+
+    def _meet(self, link: StageLink, fingerprint: int, join_export: Callable[[], object]) -> None:
+        while True:
+            try:
+                calls, fingerprints = zip(*link.gather([Call.GENERATE, fingerprint]), strict=True)
+            except PeerLost as error:
+                raise UserError(f"generate was not called on every stage ({error}); {_ALL_RANKS}") from None
+            if Call.EXPORT not in calls:
+                break
+            join_export()
+        if Call.OTHER in calls:
+            raise UserError(f"generate was called on stage {link.rank}, not on {calls.index(Call.OTHER)}; {_ALL_RANKS}")
+        if len(set(fingerprints)) > 1:
+            raise UserError("generate has other arguments on another stage; give all ranks of a pipeline the same")
+
+
+def _fingerprint(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
+    """Return a checksum of the tensors and numbers in a call. Other objects, such as a streamer, may differ."""
+    values = [*args, *(kwargs[name] for name in sorted(kwargs))]
+    numbers = torch.tensor([each for each in values if isinstance(each, int | float)], dtype=torch.float64)
+    return checksum([numbers, *tensors_in(values)])
+
+
+@contextmanager
+def _evaluating(model: nn.Module, device: torch.device | None) -> Iterator[None]:
+    """Put the model in evaluation mode and its stage on `device`, which it has left if `fit` has returned."""
+    with ExitStack() as undo:
+        undo.callback(saved_modes(model))
+        model.eval()
+        if device is not None:
+            redirect_dispatch_hooks(model, device, undo)
+            for tensor in (*model.parameters(), *model.buffers()):
+                if not tensor.is_meta and tensor.device != device:
+                    undo.callback(setattr, tensor, "data", tensor.data)
+                    tensor.data = tensor.data.to(device)
+        yield

@@ -1,0 +1,73 @@
+"""A Gloo group of one pipeline's workers that stays connected after the job's own groups have been destroyed."""
+
+from __future__ import annotations
+
+import json
+import weakref
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from pipeline.cluster.authenticated_store import AuthenticatedStore
+from pipeline.cluster.world import World
+from pipeline.core.io.safe_parse import parse_json
+from pipeline.errors import PeerLost
+
+
+class StageLink:
+    """Collectives on host memory. All workers of the pipeline construct it, and call each method in the same order.
+
+    Raises:
+        PeerLost: from any method, if a worker has gone away or has not come within the job's timeout.
+    """
+
+    def __init__(self, world: World) -> None:
+        self.rank, self.size = world.stage, world.num_stages
+        self._where = f"pipeline {world.pipeline}"
+        world.barrier("connecting the stages")
+        store = AuthenticatedStore(world.store_of_pipeline("link"), world.job_key or b"")
+        self._groups: list[Any] = [
+            dist.ProcessGroupGloo(store, self.rank, self.size, timedelta(seconds=world.timeout_s))
+        ]
+        store.detach()  # the next run of this process may need its port
+        weakref.finalize(self, self._groups.clear)  # also at exit, where MPI would wait for a peer that waits here
+
+    def gather(self, numbers: Sequence[int]) -> list[list[int]]:
+        """Return every worker's integers, of which all give equally many."""
+        found = torch.empty(self.size, len(numbers), dtype=torch.int64, device="cpu")
+        self._wait(self._groups[0].allgather([list(found)], [found.new_tensor(numbers)]))
+        return found.tolist()
+
+    def broadcast(self, data: Tensor | int, source: int) -> Tensor:
+        """Return the flat uint8 tensor of worker `source`; the others give its length."""
+        data = torch.empty(data, dtype=torch.uint8, device="cpu") if isinstance(data, int) else data
+        options = dist.BroadcastOptions()
+        options.rootRank = source
+        self._wait(self._groups[0].broadcast([data], options))
+        return data
+
+    def gather_values(self, value: Any) -> list[Any]:
+        """Return every worker's JSON value."""
+        mine = json_bytes(value)
+        lengths = enumerate(self.gather([len(mine)]))
+        return [json_value(self.broadcast(mine if n == self.rank else length, n)) for n, (length,) in lengths]
+
+    def _wait(self, work: Any) -> None:
+        try:
+            work.wait()
+        except RuntimeError as error:
+            raise PeerLost(f"a stage of {self._where} has gone away, or has kept the others waiting") from error
+
+
+def json_bytes(value: Any) -> Tensor:
+    """Return a value as JSON in a uint8 tensor."""
+    return torch.frombuffer(bytearray(json.dumps(value).encode()), dtype=torch.uint8)
+
+
+def json_value(data: Tensor) -> Any:
+    """Invert `json_bytes`."""
+    return parse_json(data.numpy().tobytes())

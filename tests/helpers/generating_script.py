@@ -1,0 +1,108 @@
+"""Generation through a pipeline, compared on every rank with a whole model: `generating_script.py SCENARIO [flags]`."""
+
+from __future__ import annotations
+
+import copy
+import sys
+
+import pytest
+import torch
+import transformers as hf
+from torch import nn
+from torch.testing import assert_close
+
+import heturun
+from pipeline.errors import PeerLost, UserError
+from tests.helpers.model_families import FAMILIES
+
+FLAGS = sys.argv[2:]
+LENGTH = {"max_new_tokens": 6, "min_new_tokens": 6}
+
+
+def lively(family):
+    """Return a model whose greedy tokens depend on the whole context, which those of small weights do not."""
+    torch.manual_seed(0)
+    model = FAMILIES[family].model()
+    for parameter in model.parameters():
+        if parameter.dim() > 1:
+            nn.init.normal_(parameter, std=0.3)
+    return model
+
+
+def prompt_of(family):
+    batch = FAMILIES[family].batch(2, False)
+    del batch["labels"]
+    if family in ("llama", "gpt2"):
+        batch["attention_mask"][0, :3] = 0
+    return batch
+
+
+def compare(family):
+    model = lively(family)
+    whole = copy.deepcopy(model).eval()
+    with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), lr=0.0), argv=FLAGS) as pipe:
+        pipe.step(FAMILIES[family].batch(4, False))
+        prompt = prompt_of(family) | LENGTH
+        held = [each.is_meta for each in model.parameters()]
+        assert any(held)
+        for options in ({}, {"num_beams": 3}, {"use_cache": False}, {"do_sample": True}):
+            torch.manual_seed(1 + pipe.stage)
+            found = pipe.generate(**prompt, **options)
+            torch.manual_seed(1)
+            assert_close(found, whole.generate(**prompt, **options), msg=f"{family} {options}")
+        details = {"return_dict_in_generate": True, "output_logits": True, "output_hidden_states": family == "llama"}
+        found, expected = pipe.generate(**prompt, **details), whole.generate(**prompt, **details)
+        assert_close(found["logits"], expected["logits"], atol=1e-4, rtol=1e-4)
+        if family == "llama":
+            assert_close(found.hidden_states, expected.hidden_states, atol=1e-4, rtol=1e-4)
+            has_keys = [layer.keys.shape[-1] > 1 for layer in found.past_key_values.layers]
+            assert has_keys == [not next(layer.parameters()).is_meta for layer in model.model.layers]
+        assert [each.is_meta for each in model.parameters()] == held
+        pipe.step(FAMILIES[family].batch(4, False))
+
+
+class FailingStreamer:
+    def put(self, tokens):
+        raise OSError("the terminal is gone")
+
+
+def misuse():
+    model = lively("gpt2")
+    prompt, batch = prompt_of("gpt2") | LENGTH, FAMILIES["gpt2"].batch(4, False)
+    with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), lr=0.1), argv=FLAGS) as pipe:
+        model.generate = pipe.generate
+        pipe.step(batch)
+        if pipe.is_main:
+            with pytest.raises(UserError, match="all ranks of a pipeline must call it"):
+                pipe.generate(**prompt)
+        pipe.step(batch)
+        with pytest.raises(UserError, match="other arguments on another stage"):
+            pipe.generate(prompt["input_ids"] + pipe.stage, **LENGTH)
+        with pytest.raises(OSError if pipe.stage else PeerLost, match="the terminal is gone"):
+            pipe.generate(**prompt, streamer=FailingStreamer() if pipe.stage else None)
+        if pipe.is_main:
+            pipe.export("tuned")
+        found = model.generate(**prompt)
+        assert_close(found, hf.AutoModelForCausalLM.from_pretrained("tuned").generate(**prompt))
+        assert not torch.equal(*(pipe.generate(**prompt, do_sample=True, temperature=9.0) for _ in range(2)))
+
+
+def after_fit():
+    model = lively("gpt2")
+    batch, prompt = FAMILIES["gpt2"].batch(32, False), prompt_of("gpt2") | LENGTH
+    result = heturun.fit(model, batch, batch_size=4, epochs=1, learning_rate=0.03, argv=FLAGS)
+    found = result.generate(**prompt, return_dict_in_generate=True, output_logits=True)
+    if result.is_main:
+        result.export("fitted")
+        whole = hf.AutoModelForCausalLM.from_pretrained("fitted")
+        expected = whole.generate(**prompt, return_dict_in_generate=True, output_logits=True)
+        assert_close(found.sequences, expected.sequences)
+        assert_close(found.logits, expected.logits, atol=1e-4, rtol=1e-4)
+        with pytest.raises(UserError, match="all ranks of a pipeline must call it"):
+            result.generate(**prompt)
+        print("compared")
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1].split(","):
+        {"misuse": misuse, "fit": after_fit}.get(name, lambda: compare(name))()  # noqa: B023
