@@ -18,6 +18,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 
@@ -39,8 +40,9 @@ WARMUP = 2  # updates that do not count
 
 
 def spec_of(schedule: str, options: argparse.Namespace) -> PipelineSpec:
-    each = ScheduleConfig(pipeline=schedule).num_stages_per_worker
-    return PipelineSpec(stages=options.workers * each, stages_per_worker=each, microbatches=options.microbatches)
+    return replace(
+        ScheduleConfig(pipeline=schedule).stage_placement(options.workers), microbatches=options.microbatches
+    )
 
 
 def ideal_bubble(schedule: str, spec: PipelineSpec) -> float:

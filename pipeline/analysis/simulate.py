@@ -35,6 +35,7 @@ from pipeline.planning.links import link_between
 from pipeline.replicas.elastic_collectives import make_job_rules
 from pipeline.report.plots import draw_scaling
 from pipeline.schedules.orders import schedule_of
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.settings import Settings, fit_settings
 from pipeline.simulation.events.tracing import recording
 from pipeline.simulation.perf.job import NO_TIMEOUT_S, TimedJob
@@ -183,7 +184,7 @@ def build_job(
     hosts = tuple(tuple(device.host for device in row) for row in placement.stages)
     elastic = settings.is_elastic_on(pipelines)
     hetero, sync = _hetero(settings, placement, elastic=elastic), make_synchroniser(settings)
-    server_hosts = tuple(servers) or (hosts[0][0],)
+    server_hosts, spec = tuple(servers) or (hosts[0][0],), settings.stage_placement(workers)
     return TimedJob(
         sync=lambda: make_synchroniser(settings),
         fixed=not elastic,
@@ -211,8 +212,8 @@ def build_job(
         hosts=hosts,
         activation_bytes=costs.output_bytes,
         remote_activation_bytes=costs.sent_bytes(settings.activation_compression),
-        weight_bytes=_sum_by_worker(costs.parameter_bytes, workers),
-        link_bytes=costs.link_bytes(workers),
+        weight_bytes=_sum_by_worker(costs.parameter_bytes, spec),
+        link_bytes=costs.link_bytes(spec),
         vectors=1 + sync.server_side_optimizer + (num_moments(settings) if settings.sync_momentum == "average" else 0),
         speed_between=speed_between,
         delay_s=speed_between(server_hosts[0], hosts[0][0]).latency_s,
@@ -244,9 +245,9 @@ def _hetero(settings: Settings, placement: Placement, *, elastic: bool) -> Slowd
     return hetero.on(places, seed=settings.seed)
 
 
-def _sum_by_worker(by_stage: Sequence[int], workers: int) -> tuple[int, ...]:
+def _sum_by_worker(by_stage: Sequence[int], spec: PipelineSpec) -> tuple[int, ...]:
     """Sum per-stage values over the stages that each worker holds."""
-    return tuple(sum(by_stage[worker::workers]) for worker in range(workers))
+    return tuple(sum(by_stage[stage] for stage in spec.stages_of(worker).values()) for worker in range(spec.workers))
 
 
 def may_use_nccl(settings: Settings) -> bool:

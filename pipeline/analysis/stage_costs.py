@@ -26,7 +26,7 @@ from pipeline.models.registry import find_model, numbers_of, stem_for
 from pipeline.placement import Placement
 from pipeline.planning.links import profiled_host
 from pipeline.schedules.config import ScheduleConfig
-from pipeline.schedules.pipeline_spec import TieLink
+from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
 from pipeline.settings import Settings
 from pipeline.stage.memory_estimate import bytes_by_link
 from pipeline.train.layout_costs import layout_costs
@@ -76,9 +76,9 @@ class StageCosts:
         ]
         return tuple(sum(owned[first:end]) for first, end in stage_ranges(self.counts))
 
-    def link_bytes(self, workers: int) -> dict[TieLink, int]:
+    def link_bytes(self, spec: PipelineSpec) -> dict[TieLink, int]:
         """Return the bytes of tied parameters exchanged between each pair of workers."""
-        return bytes_by_link(self.tied, [block.name for block in self.blocks], self.counts, workers=workers)
+        return bytes_by_link(self.tied, [block.name for block in self.blocks], self.counts, spec)
 
 
 def emulated_costs(settings: Settings, placement: Placement) -> StageCosts:

@@ -166,6 +166,7 @@ class World:
         self.num_stages, self.num_pipelines = placement.num_stages, placement.num_pipelines
         self.rows_per_stage = placement.rows_per_stage
         self.pipeline, self.stage = divmod(me.rank, self.num_stages)
+        self.last_worker = self.num_stages - 1  # holds the model's last stage; a `Worker` sets it from its plan
         self.address = os.environ.get("HETURUN_ADDRESS") or "127.0.0.1"
         self._workers = placement.workers()
         provisional = layout_device(placement, me.rank)  # until `select_device` has checked it
@@ -215,7 +216,8 @@ class World:
 
     @property
     def is_last_stage(self) -> bool:
-        return self.stage == self.num_stages - 1
+        """Whether this worker holds the model's last stage, and so has the loss."""
+        return self.stage == self.last_worker
 
     @property
     def hosts_of_pipeline(self) -> list[str]:

@@ -11,6 +11,7 @@ from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
 from pipeline.models.profile_file import BlockCost, SharedCores, TiedSize
 from pipeline.placement import Device
 from pipeline.schedules.orders import Schedule, schedule_of
+from pipeline.schedules.pipeline_spec import PipelineSpec
 
 MessageTime = Callable[[str, str, float], float]  # (from this host, to that one, bytes) -> seconds
 CPU_REDUCE_BYTES_PER_S = 2e9  # unless a profile has measured it
@@ -82,6 +83,13 @@ class Strategy:
     def parts(self) -> int | None:
         """The value of --microbatches, or None if the schedule does not split batches."""
         return self.microbatches if self.definition.splits_batches else None
+
+    def spec(self, workers: int) -> PipelineSpec:
+        """Return the spec of one batch on this many workers."""
+        each, v_shaped = self.stages_per_worker, self.definition.v_shaped
+        return PipelineSpec(
+            stages=workers * each, stages_per_worker=each, v_shaped=v_shaped, microbatches=self.microbatches
+        )
 
     def steps(self, stages: int) -> float:
         """Return a batch's time in units of the slowest stage's time per micro-batch.

@@ -106,6 +106,7 @@ class ReplicaOptions:
     uneven: bool = True
     scales_loss: bool = False
     consensus_every: int = 0
+    first_logs: bool = False  # whether a pipeline's first worker has the loss, as in the V placement
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -152,6 +153,7 @@ class ReplicaBuilder:
                 every=options.consensus_every,
                 stages=stages,
                 report=on_distance,
+                first_logs=options.first_logs,
             ),
             begin=lambda: begin_anew(
                 sync, vector.flat_weights().clone(), vector.parts, group.comm_context.replica_context

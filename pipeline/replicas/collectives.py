@@ -106,7 +106,7 @@ class StaticCollectives:
         self.world = world
         self.job = secrets.token_hex(8)
         self.is_leader = world.rank == 0
-        self._last_row: Any = None
+        self._end_rows: dict[int, Any] = {}  # of the two workers that may hold the last stage
         self._column: Any = None
         self._connected = False
 
@@ -120,7 +120,7 @@ class StaticCollectives:
         backend = "cpu:gloo,cuda:nccl" if world.uses_nccl else "gloo"
         columns = [world.group([world.rank_of(p, s) for p in pipelines], backend) for s in stages]
         self._column = columns[world.stage]
-        self._last_row = world.group([world.rank_of(p, world.num_stages - 1) for p in pipelines])
+        self._end_rows = {s: world.group([world.rank_of(p, s) for p in pipelines]) for s in sorted({0, stages[-1]})}
 
     def column(self) -> dist.ProcessGroup:
         """Return the group of this stage's replicas; needs `connect` and at least two pipelines."""
@@ -129,14 +129,15 @@ class StaticCollectives:
 
     def last_row(self) -> dist.ProcessGroup:
         """Return the group of all last stages; needs `connect` and at least two pipelines."""
-        assert isinstance(self._last_row, dist.ProcessGroup)
-        return self._last_row
+        group = self._end_rows[self.world.last_worker]
+        assert isinstance(group, dist.ProcessGroup)
+        return group
 
     def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
         world = self.world
         if world.num_pipelines == 1:
             return dict(sums)
-        ranks = [world.rank_of(pipeline, world.num_stages - 1) for pipeline in range(world.num_pipelines)]
+        ranks = [world.rank_of(pipeline, world.last_worker) for pipeline in range(world.num_pipelines)]
         with world.waiting("adding up metrics", ranks):
             return add_rows(gather_values(sums, self.last_row()))
 
@@ -148,7 +149,7 @@ class StaticCollectives:
 
     def from_last_stage(self, value: Any) -> Any:
         world = self.world
-        last = world.num_stages - 1
+        last = world.last_worker
         with world.waiting("a value of the last stage", [world.rank_of(world.pipeline, last)]):
             return broadcast_value(value, world.pipeline_group(), source=last)
 
@@ -180,7 +181,7 @@ class StaticCollectives:
 
     def close(self) -> None:
         self.world.close()
-        self._connected, self._column, self._last_row = False, None, None
+        self._connected, self._column, self._end_rows = False, None, {}
 
     def is_logging_rank(self) -> bool:
         return self.world.pipeline == 0

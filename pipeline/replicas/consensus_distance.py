@@ -19,7 +19,6 @@ from pipeline.coordination.rpc.messages import PROBE
 
 COORDINATES = 1024  # sampled per pipeline
 MAX_PENDING = 32  # the most probes that may be pending
-ROWS = "rows to speaker"
 
 Rows = Mapping[int, Sequence[float]]
 
@@ -57,6 +56,7 @@ class ConsensusProbe:
     Args:
         read: returns the flat weights, (n,).
         report: called with (update, distance) on the logging rank.
+        first_logs: whether that is a pipeline's first worker, as in the V placement, and not its last.
     """
 
     def __init__(
@@ -67,7 +67,9 @@ class ConsensusProbe:
         every: int,
         stages: int,
         report: Callable[[int, float], object],
+        first_logs: bool = False,
     ) -> None:
+        self._fold = "rows to first" if first_logs else "rows to speaker"
         self._gather, self._read, self._on_distance = gather, read, report
         self._every, self._stages = every, stages
         self._last: int | None = None  # the last update that was handled
@@ -85,7 +87,7 @@ class ConsensusProbe:
         due = probes(self._last, update, self._every)
         if due:
             sample = self._sample()
-            self._pending |= {number: self._gather(f"{PROBE}{number}", sample, "all", ROWS) for number in due}
+            self._pending |= {number: self._gather(f"{PROBE}{number}", sample, "all", self._fold) for number in due}
         self._last = max(update, self._last or 0)
         for number in list(self._pending)[:-MAX_PENDING]:  # some replica will never sample
             del self._pending[number]

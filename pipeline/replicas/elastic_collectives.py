@@ -349,7 +349,7 @@ class ElasticCollectives:
 
         It does not raise here, because its other stages would not. They all meet the error at the next batch request.
         """
-        return self._sum(sums, "last")
+        return self._sum(sums, "stage")
 
     def sum_over_all(self, sums: dict[str, float]) -> dict[str, float]:
         """Sum over all live ranks; errors are deferred as in `sum_over_pipelines`."""
@@ -365,7 +365,7 @@ class ElasticCollectives:
     def sum_to_logging_rank(self, sums: dict[str, float]) -> dict[str, float]:
         """Like `sum_over_pipelines`, for sums with many keys: only the logging rank gets the result, the others {}."""
         try:
-            rows = self.elastic_group.gather("sums to speaker", sums, scope="last", fold="rows to speaker")
+            rows = self.elastic_group.gather("sums to speaker", sums, scope="stage", fold="rows to first")
         except (Fenced, CoordinatorLost, TooFewReplicas):
             return dict(sums)
         return {} if rows is None else add_up(rows.values())
@@ -375,7 +375,7 @@ class ElasticCollectives:
             return value
         group = self.world.pipeline_group()
         if group is not None:  # needs no coordinator, which may be gone
-            return broadcast_value(value, group, source=self.world.num_stages - 1)
+            return broadcast_value(value, group, source=self.world.last_worker)
         mine = fit(value, MESSAGE_BYTES) if self.world.is_last_stage else None
         return self.elastic_group.gather("from last", mine, scope="pipeline", fold="given")
 

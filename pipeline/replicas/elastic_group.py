@@ -1,6 +1,6 @@
 """One worker's view of the live workers of an elastic job: membership, peer addresses and small collectives.
 
-    gather("sums", value, scope="last", fold="sum")     one result for all that are live when the first one calls
+    gather("sums", value, scope="stage", fold="sum")    one result for all that are live when the first one calls
     agree("live", value)                                the value that reaches the coordinator first wins
 
 Calls are numbered within a segment, so that a worker that joins later uses the same keys.
@@ -146,7 +146,7 @@ class ElasticGroup:
         return f"{what}/{'start' if self._segment < 0 else self._segment}/{self._calls[what]}"
 
     def gather(self, what: str, value: Any, *, scope: str, fold: str) -> Any:
-        """Combine the values of the live members of `scope` ("stage", "pipeline", "last" or "all").
+        """Combine the values of the live members of `scope` ("stage", "pipeline" or "all").
 
         Args:
             fold: how to combine them, as in `ClientApi.gather`.

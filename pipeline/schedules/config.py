@@ -13,9 +13,11 @@ from pipeline.core.plugins import is_plugin
 from pipeline.core.registry import FilteredNames
 from pipeline.errors import UserError
 from pipeline.schedules.orders import SCHEDULES, schedule_of
+from pipeline.schedules.pipeline_spec import PipelineSpec
 
 SPLITTING = FilteredNames(SCHEDULES, lambda schedule: schedule.splits_batches)  # into micro-batches, with one update
 INTERLEAVING = FilteredNames(SCHEDULES, lambda schedule: schedule.interleaves)
+V_SHAPED = FilteredNames(SCHEDULES, lambda schedule: schedule.v_shaped)
 ZERO_BUBBLE = FilteredNames(SCHEDULES, lambda schedule: schedule.splits_backward)
 FLUSHING = FilteredNames(SCHEDULES, lambda schedule: schedule.flushes)
 DEFAULT_MICROBATCHES = 4
@@ -62,10 +64,11 @@ class ScheduleConfig(TrainingConfig):
                 f"--microbatches {self.microbatches} from --batch-size {self.batch_size_text}: "
                 "a micro-batch needs a sample; give fewer micro-batches"
             )
-        if self.num_stages_per_worker > 1 and self.pipeline not in INTERLEAVING:
+        fixed, held = (2, "two stages") if self.pipeline in V_SHAPED else (1, "one stage")
+        if self.num_stages_per_worker != fixed and self.pipeline not in INTERLEAVING:
             raise UserError(
-                f"--stages-per-worker {self.stages_per_worker} with --pipeline {self.pipeline}: a worker holds one "
-                "stage there; choose interleaved or zb-interleaved"
+                f"--stages-per-worker {self.stages_per_worker} with --pipeline {self.pipeline}: a worker holds {held} "
+                "there; choose interleaved or zb-interleaved"
             )
         if self.pipeline in FLUSHING:
             self._refuse_lagged_norm()
@@ -98,8 +101,13 @@ class ScheduleConfig(TrainingConfig):
 
     @property
     def num_stages_per_worker(self) -> int:
-        """Stages of the model on each worker: as given; else 2 if the schedule interleaves them, or 1."""
-        return self.stages_per_worker or (2 if self.pipeline in INTERLEAVING else 1)
+        """Stages of the model on each worker: as given; else 2 if the schedule is interleaved or V-shaped, or 1."""
+        return self.stages_per_worker or (2 if self.pipeline in INTERLEAVING or self.pipeline in V_SHAPED else 1)
+
+    def stage_placement(self, workers: int) -> PipelineSpec:
+        """Return a spec that says only which of a pipeline's `workers` holds which stage."""
+        each = self.num_stages_per_worker
+        return PipelineSpec(stages=workers * each, stages_per_worker=each, v_shaped=self.pipeline in V_SHAPED)
 
 
 def staleness_warning(schedule: ScheduleConfig, optimizer: OptimizerConfig, *, stages: int) -> str:

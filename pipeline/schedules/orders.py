@@ -16,6 +16,10 @@ Zero-bubble schedules (Qi et al., ICLR 2024) split the backward, and postpone th
 waits for. They then fill the time in which the last input gradients travel to the first stage:
 
     ZB-H1, worker 2 of 4                F0 F1 BI0 F2 BI1 F3 BI2 BW0 BI3 BW1 BW2 BW3
+
+The V schedules (section 6 there) give a worker one stage on the way down the workers, and one on the way back up:
+
+    worker 0 of 2, stages 0 and 3       0F0 0F1 0F2 3F0 3B0 3F1 3B1 0F3 0B0 3F2 3B2 0B1 3F3 3B3 0B2 0B3
 """
 
 from __future__ import annotations
@@ -44,6 +48,7 @@ class Schedule:
         interleaves: whether a worker may hold several stages.
         splits_backward: whether it computes the gradients of inputs and weights in separate actions.
         delayed: whether a batch uses the weights from before the previous update, in place of a flush.
+        v_shaped: whether each worker holds two stages, in the V placement.
     """
 
     name: str
@@ -53,6 +58,7 @@ class Schedule:
     interleaves: bool = False
     splits_backward: bool = False
     delayed: bool = False
+    v_shaped: bool = False
 
     @property
     def flushes(self) -> bool:
@@ -75,9 +81,9 @@ def gpipe(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
 
 
 def one_forward_one_backward(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
-    """Yield the 1F1B order, interleaved if a worker holds several stages."""
+    """Yield the 1F1B order, interleaved or V-shaped if a worker holds several stages."""
     for batch in _batches(feed, spec):
-        yield from interleaved_order(worker, spec, batch)
+        yield from (v_order if spec.v_shaped else interleaved_order)(worker, spec, batch)
 
 
 def zero_bubble(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
@@ -97,6 +103,12 @@ def zero_bubble_h2(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Prog
     """
     for batch in _batches(feed, spec):
         yield from _split_backwards(interleaved_order(worker, spec, batch, stride=2), worker, lag=2 * worker)
+
+
+def zero_bubble_v(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
+    """Yield the ZB-V order, in which only the first forwards and the last backward keep a worker waiting."""
+    for batch in _batches(feed, spec):
+        yield from v_order(worker, spec, batch, split=True)
 
 
 def pipedream(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
@@ -147,6 +159,21 @@ SCHEDULES: dict[str, Schedule] = {
             "interleaved ZB-H1: several stages per worker and postponed weight gradients, for a smaller bubble",
             interleaves=True,
             splits_backward=True,
+        ),
+        Schedule(
+            "1f1b-v",
+            one_forward_one_backward,
+            True,
+            "1F1B in the V placement: worker 0 holds the first and the last stage, so tied embeddings stay there",
+            v_shaped=True,
+        ),
+        Schedule(
+            "zb-v",
+            zero_bubble_v,
+            True,
+            "ZB-V (Qi et al., 2024): the V placement with postponed weight gradients, for almost no bubble",
+            splits_backward=True,
+            v_shaped=True,
         ),
         Schedule(
             "pipedream",
@@ -217,6 +244,25 @@ def interleaved_order(worker: int, spec: PipelineSpec, batch: list[int], *, stri
     stride = stride or (1 if len(stages) == 1 else 2)
     window = (len(stages) - 1) * len(groups[0]) + stride * (spec.workers - 1 - worker) + 1
     return _overlapped(forwards, backwards, window)
+
+
+def v_order(worker: int, spec: PipelineSpec, batch: list[int], *, split: bool = False) -> Program:
+    """Yield one batch's order in the V placement: that of ZB-V, with whole backwards unless `split`.
+
+    With W workers, each holds at most 2 W forwards of its two stages, as much as the first worker does under 1F1B.
+    """
+    down, up, rest = worker, spec.stages - 1 - worker, spec.workers - worker
+    # f, b, w: the next forward, backward and weight gradients of the earlier stage; F, B, W: those of the later one
+    warm_up = "f" * (2 * rest - 1) + "Ff" * worker + "FBW" * rest
+    steady = "fbwFBW" * max(spec.workers - 1, len(batch) - spec.workers)
+    cool_down = "bB" * worker + "bw" * rest + "W" * worker + "w" * worker
+    queues: dict[str, Program] = {}
+    for letters, stage in (("fbw", down), ("FBW", up)):
+        halves = (Op.BACKWARD_INPUTS, Op.BACKWARD_WEIGHTS) if split and stage else (Op.BACKWARD,)
+        for letter, op in zip(letters, (Op.FORWARD, *halves), strict=False):
+            queues[letter] = iter([Action(op, number, stage) for number in batch])
+    for letter in warm_up + steady + cool_down:
+        yield from islice(queues.get(letter, ()), 1)
 
 
 def _split_backwards(order: Iterable[Action], worker: int, *, lag: int) -> Program:

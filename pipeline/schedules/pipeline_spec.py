@@ -6,6 +6,11 @@ A worker usually holds one stage. With W workers and V stages each, worker w hol
     3 workers          0 ─► 1 ─► 2 ─╮     first lap       worker 0: stages 0, 3
     2 stages each    ╭──────────────╯                     worker 1: stages 1, 4
                      ╰─► 3 ─► 4 ─► 5      second lap      worker 2: stages 2, 5
+
+In the V placement (Qi et al., 2024) the second pass runs backwards, so worker 0 holds the first and the last stage:
+
+    3 workers          0 ─► 1 ─► 2 ─╮                     worker 0: stages 0, 5
+    2 stages each      5 ◄─ 4 ◄─ 3 ◄╯                     worker 2: stages 2, 3
 """
 
 from __future__ import annotations
@@ -26,13 +31,15 @@ class Partner(NamedTuple):
     channel: str
 
 
-def worker_of(stage: int, workers: int) -> int:
+def worker_of(stage: int, workers: int, *, v_shaped: bool = False) -> int:
     """Return the worker that holds a stage.
 
     >>> [worker_of(stage, 3) for stage in range(6)]
     [0, 1, 2, 0, 1, 2]
+    >>> [worker_of(stage, 3, v_shaped=True) for stage in range(6)]
+    [0, 1, 2, 2, 1, 0]
     """
-    return stage % workers
+    return min(stage, 2 * workers - 1 - stage) if v_shaped else stage % workers
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +48,7 @@ class PipelineSpec:
 
     Attributes:
         stages: stages of the whole model.
+        v_shaped: whether each worker's two stages are placed in a V.
         microbatches: micro-batches per batch; 1 for PipeDream, whose unit is the batch.
         accumulate: batches per update; the last update of an epoch of `batches_per_epoch` may have fewer.
         first: the batch from which accumulation is counted in a resumed epoch or a segment.
@@ -58,6 +66,7 @@ class PipelineSpec:
 
     stages: int
     stages_per_worker: int = 1
+    v_shaped: bool = False
     microbatches: int = 1
     accumulate: int = 1
     batches_per_epoch: int | None = None
@@ -77,6 +86,8 @@ class PipelineSpec:
     def __post_init__(self) -> None:
         if self.stages % self.stages_per_worker:
             raise ValueError(f"{self.stages} stages are not a multiple of {self.stages_per_worker} stages per worker")
+        if self.v_shaped and self.stages_per_worker != 2:
+            raise ValueError(f"the V placement has 2 stages per worker, not {self.stages_per_worker}")
 
     @property
     def workers(self) -> int:
@@ -88,9 +99,18 @@ class PipelineSpec:
         links = self.ties or ([] if self.tie is None else [self.tie])
         return tuple((owner, borrower) for owner, borrower in links if owner != borrower)
 
+    @property
+    def last_worker(self) -> int:
+        """The worker that holds the last stage, and so has the targets and the loss."""
+        return self.worker_of(self.stages - 1)
+
+    def worker_of(self, stage: int) -> int:
+        """Return the worker that holds a stage."""
+        return worker_of(stage, self.workers, v_shaped=self.v_shaped)
+
     def stages_of(self, worker: int) -> Mapping[int | None, int]:
         """Return a worker's stages, keyed by the `stage` field of its actions, which is None if it holds only one."""
-        held = range(worker, self.stages, self.workers)
+        held = (worker, self.stages - 1 - worker) if self.v_shaped else range(worker, self.stages, self.workers)
         return {None: worker} if len(held) == 1 else {stage: stage for stage in held}
 
     def partner(self, action: Action, worker: int) -> Partner | None:
@@ -105,10 +125,10 @@ class PipelineSpec:
             return Partner(self._other_end(action, worker), channel) if channel else None
         stage = action.stage_on(worker)
         other = stage + traits.hop
-        if not 0 <= other < self.stages or worker_of(other, self.workers) == worker:
+        if not 0 <= other < self.stages or self.worker_of(other) == worker:
             return None
         chunk = max(stage, other) // self.workers
-        return Partner(worker_of(other, self.workers), f"{channel}{chunk or ''}")
+        return Partner(self.worker_of(other), f"{channel}{chunk or ''}")
 
     def _other_end(self, action: Action, worker: int) -> int:
         """Return the other worker on the action's tied-weight link."""

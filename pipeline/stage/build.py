@@ -17,7 +17,7 @@ from pipeline.models.replay.blocks import instance_of
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.shared import SharedParameter, check_shared_norms, shared_parameters, with_all_ties
 from pipeline.models.tensor_access import keeping_views
-from pipeline.schedules.pipeline_spec import PipelineSpec, worker_of
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.optim.bound import OptimizerBinder
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.stage import BlockModule, Chunk, OptimizerFactory, Stage, StageOptions
@@ -32,24 +32,22 @@ def bounds(counts: Sequence[int], stage: int) -> tuple[int, int]:
     return ends[stage] - counts[stage], ends[stage]
 
 
-def worker_with(block: int, counts: Sequence[int], *, workers: int) -> int:
-    """Return the worker that holds this block."""
-    return worker_of(next(stage for stage, end in enumerate(accumulate(counts)) if block < end), workers)
-
-
-def ties_of(model: LayeredModel, counts: Sequence[int], *, stages_per_worker: int = 1) -> tuple[Tie, ...]:
+def ties_of(
+    model: LayeredModel, counts: Sequence[int], *, stages_per_worker: int = 1, v_shaped: bool = False
+) -> tuple[Tie, ...]:
     """Return one `Tie` per shared parameter and worker that borrows it under this partition.
 
     Raises:
         UserError: the partition separates two uses of one norm layer.
     """
-    return _ties(model, shared_parameters(model), counts, stages_per_worker)
+    spec = PipelineSpec(stages=len(counts), stages_per_worker=stages_per_worker, v_shaped=v_shaped)
+    return _ties(model, shared_parameters(model), counts, spec)
 
 
 def _ties(
-    model: LayeredModel, parameters: Sequence[SharedParameter], counts: Sequence[int], stages_per_worker: int
+    model: LayeredModel, parameters: Sequence[SharedParameter], counts: Sequence[int], spec: PipelineSpec
 ) -> tuple[Tie, ...]:
-    workers = [worker_with(block, counts, workers=len(counts) // stages_per_worker) for block in range(sum(counts))]
+    workers = [spec.worker_of(stage) for stage, count in enumerate(counts) for _ in range(count)]
     check_shared_norms(model, workers)
     found = []
     for shared in parameters:
@@ -74,6 +72,7 @@ def make_stage(
     criterion: Criterion | None,
     in_flight: Mapping[int, int] | None = None,
     stages_per_worker: int = 1,
+    v_shaped: bool = False,
     device: torch.device | None = None,
     options: StageOptions | None = None,
 ) -> Stage:
@@ -85,11 +84,11 @@ def make_stage(
         in_flight: stage -> peak number of micro-batches in flight; 1 by default.
     """
     device = device or torch.device("cpu")
-    shape = PipelineSpec(stages=len(counts), stages_per_worker=stages_per_worker)
-    held = {stage: range(*bounds(counts, stage)) for stage in shape.stages_of(worker).values()}
+    spec = PipelineSpec(stages=len(counts), stages_per_worker=stages_per_worker, v_shaped=v_shaped)
+    held = {stage: range(*bounds(counts, stage)) for stage in spec.stages_of(worker).values()}
     with GENERATOR_LOCK:
         shared = shared_parameters(model)
-        ties = _ties(model, shared, counts, stages_per_worker)
+        ties = _ties(model, shared, counts, spec)
         model = with_all_ties(model, shared)
         modules = _build(model, [index for blocks in held.values() for index in blocks], shared, seed)
         if (instance := instance_of(modules)) is not None:

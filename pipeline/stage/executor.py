@@ -222,7 +222,7 @@ class Executor:
             Op.SEND_GRADIENT: self._send,
             Op.RECV_GRADIENT: self._receive,
             Op.OPEN_REDUCE: lambda action: self.reducer.open(),
-            Op.REDUCE: lambda action: self.reducer.finish(),
+            Op.REDUCE: self._reduce,
             Op.NORM: self._norm,
             Op.SEND_NORM: self._send_norm,
             Op.RECV_NORM: lambda action: self.lagged_norm.receive(action.microbatch),
@@ -389,6 +389,10 @@ class Executor:
         if is_empty and backward.op.traits.ends_graph:
             self._empty.remove(key)
         return is_empty
+
+    def _reduce(self, action: Action) -> None:
+        self.stage.complete_gradients()
+        self.reducer.finish()
 
     def _norm(self, action: Action) -> None:
         """Compute the global gradient norm, independently of the partition, by all-gathering per-parameter squares."""

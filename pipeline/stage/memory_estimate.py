@@ -18,7 +18,7 @@ from pipeline.core.actions import BACKWARD_SHARES, Action, Op
 from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
 from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.schedules.orders import Schedule
-from pipeline.schedules.pipeline_spec import Partner, PipelineSpec, TieLink, worker_of
+from pipeline.schedules.pipeline_spec import Partner, PipelineSpec, TieLink
 from pipeline.schedules.program import peak_versions, receive_buffers, recomputed_stages, updates_of
 
 
@@ -115,7 +115,7 @@ def estimate_memory(
     )
     gradients, activations, exchanged = max((*training, (0, 0, weights * footprint.stop)), key=sum)
     # One copy is being received. Without flushes, sent copies also wait for a peer that is some updates away.
-    links = bytes_by_link(tied, [cost.name for cost in costs], counts, workers=spec.workers)
+    links = bytes_by_link(tied, [cost.name for cost in costs], counts, spec)
     lent = sum(versions * nbytes for (owner, _), nbytes in links.items() if owner == worker)
     lent += sum((1 + (not schedule.flushes)) * nbytes for (_, to), nbytes in links.items() if to == worker)
     ahead = _received_ahead(held, links, schedule, steady, worker, feed) if spec.ordered else 0
@@ -130,11 +130,11 @@ def estimate_memory(
 
 
 def bytes_by_link(
-    tied: Sequence[TiedSize], blocks: Sequence[str], counts: Sequence[int], *, workers: int
+    tied: Sequence[TiedSize], blocks: Sequence[str], counts: Sequence[int], spec: PipelineSpec
 ) -> dict[TieLink, int]:
     """Return the bytes of tied parameters per (owner, borrower) link, for these blocks partitioned into `counts`."""
     stages = (stage for stage, count in enumerate(counts) for _ in range(count))
-    worker = {name: worker_of(stage, workers) for name, stage in zip(blocks, stages, strict=True)}
+    worker = {name: spec.worker_of(stage) for name, stage in zip(blocks, stages, strict=True)}
     sent = {(worker[each.owner], worker[each.borrower], each.name): each.nbytes for each in tied if not each.frozen}
     found = Counter[TieLink]()
     for (owner, borrower, _), nbytes in sorted(sent.items()):

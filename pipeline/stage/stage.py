@@ -114,6 +114,9 @@ class Stage:
         self._borrowers, self._tied_gradients = Counter(lent), Counter[str]()  # by name: expected, and received so far
         self._tied = [self.weights.parameters[self.weights.slot_of[name]] for name in self._borrowers]
         self._tied += [loan.leaf for loan in self.borrowed]
+        self._between_chunks = _shared_slots(chunks, self.weights) - {self.weights.slot_of[n] for n in self._borrowers}
+        self._tied += [self.weights.parameters[slot] for slot in self._between_chunks]
+        self._has_new_gradients = False  # since `complete_gradients`
         self._recomputes = any(may_recompute(module) for _, module in self.modules)
         self.user_optimizer: BoundOptimizer | None = None
         if isinstance(optimizer, OptimizerBinder):
@@ -174,13 +177,14 @@ class Stage:
     def late_gradient_names(self) -> frozenset[str]:
         """The parameters whose gradient is not final when autograd's hook first fires, and so must not be sent early.
 
-        Borrowers add to a tied parameter's gradient, a recomputation may fire the hook twice, and a sparse gradient is
-        made dense after the backward.
+        Other stages add to a tied parameter's gradient, a recomputation may fire the hook twice, and a sparse gradient
+        is made dense after the backward.
         """
         names = self._parameters_of(may_recompute) | self._parameters_of(may_be_sparse)
         names |= {tie.owner_name for tie in self.ties if not tie.frozen}
         slot_of, slots = self.weights.slot_of, self.weights.slots
-        return frozenset(slots[slot_of[name]].name for name in names if name in slot_of)
+        late = self._between_chunks | {slot_of[name] for name in names if name in slot_of}
+        return frozenset(slots[slot].name for slot in late)
 
     # --- training
 
@@ -250,6 +254,7 @@ class Stage:
             self.weights.lend_gradients()
             yield
         self.weights.collect_gradients()
+        self._has_new_gradients = True
 
     def _repeating_units(self, local: Chunk, entry: InFlight) -> AbstractContextManager[Any]:
         """Context of a backward, in which torch.utils.checkpoint may rewind the generators and run units again."""
@@ -375,6 +380,7 @@ class Stage:
 
         Each depends on its parameter alone, so it has the same bits under any partition.
         """
+        self.complete_gradients()
         gradients = self.weights.all_gradients()
         squares = torch.zeros(len(gradients), dtype=torch.float64, device=self.device)
         present = [slot for slot, gradient in enumerate(gradients) if gradient is not None]
@@ -416,6 +422,7 @@ class Stage:
         A user's optimiser object keeps its own rates, whatever `learning_rate` is.
         """
         self._check_still_frozen()
+        self.complete_gradients()
         self.make_writable()
         if self.user_optimizer is None:
             self._step_built_in(learning_rate)
@@ -539,8 +546,17 @@ class Stage:
         self._tied_gradients[name] += 1
         if self._tied_gradients[name] == self._borrowers[name]:
             self._tied_gradients[name] = 0
-            if (total := weights.gradients[slot]) is not None:
-                weights.gradients[slot] = run_hooks(weights.parameters[slot], total)
+            self._run_hooks(slot)
+
+    def complete_gradients(self) -> None:
+        """After an update's last backward, run the hooks of the parameters that this worker's stages share, once."""
+        for slot in sorted(self._between_chunks) if self._has_new_gradients else ():
+            self._run_hooks(slot)
+        self._has_new_gradients = False
+
+    def _run_hooks(self, slot: int) -> None:
+        if (total := self.weights.gradients[slot]) is not None:
+            self.weights.gradients[slot] = run_hooks(self.weights.parameters[slot], total)
 
     def value_of(self, name: str) -> Tensor:
         """Return the newest value of a parameter that this stage owns, by its full name."""
@@ -615,6 +631,13 @@ def _decay_groups(weights: Weights, decay_norm_and_bias: bool) -> list[dict[str,
     rest = [index for index, slot in enumerate(weights.slots) if len(slot.shape) > 1]
     groups: list[dict[str, Any]] = [{"slots": rest}, {"slots": flat, "weight_decay": 0.0}]
     return [group for group in groups if group["slots"]] or groups[:1]
+
+
+def _shared_slots(chunks: Sequence[Chunk], weights: Weights) -> set[int]:
+    """Return the slots of the parameters that several chunks use."""
+    used = ({weights.slot_of.get(name) for name, _, _ in parameter_refs(chunk.modules)} for chunk in chunks)
+    users = Counter(slot for slots in used for slot in slots if slot is not None)
+    return {slot for slot, count in users.items() if count > 1}
 
 
 def _leaf(tensor: Tensor) -> Tensor:

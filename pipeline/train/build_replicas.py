@@ -156,6 +156,7 @@ def _make_builder(
             uneven=uneven,
             scales_loss=settings.amp == "fp16",
             consensus_every=settings.consensus_every,
+            first_logs=plan.spec.last_worker == 0,
         ),
     )
 

@@ -46,7 +46,7 @@ def evaluate(settings: Settings, task: Task, world: World, *, hooks: RunHooks = 
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
     check_same_data(task, collectives)
     check_stages(plan, task, collectives)
-    outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
+    outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, last_worker=plan.spec.last_worker)
     check_outputs_writable([output for output in outputs if output.name == "export"], rank=world.rank, host=world.host)
     hooks.before_build(collectives)
     world.barrier("preparing the model")

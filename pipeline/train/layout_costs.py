@@ -12,7 +12,6 @@ from pipeline.planning.balance import LayoutCosts
 from pipeline.planning.device_types import CPU
 from pipeline.planning.links import link_between, profiled_host
 from pipeline.planning.problem import DeviceKind, Problem, Strategy
-from pipeline.schedules.pipeline_spec import worker_of
 from pipeline.settings import Settings
 from pipeline.sync.registry import SYNCHRONISERS, resolve_local_steps
 
@@ -68,8 +67,8 @@ def layout_costs(settings: Settings, placement: Placement, profile: Profile, tie
         activation_compression=settings.activation_compression,
     )
     rows = [tuple(range(worker * pipelines, (worker + 1) * pipelines)) for worker in range(workers)]
-    stages = range(workers * settings.num_stages_per_worker)
-    return LayoutCosts(problem, tuple(rows[worker_of(stage, workers)] for stage in stages))
+    spec = strategy.spec(workers)
+    return LayoutCosts(problem, tuple(rows[spec.worker_of(stage)] for stage in range(spec.stages)))
 
 
 def _measured_on(host: str, profile: Profile) -> DeviceCosts:

@@ -33,12 +33,12 @@ class Output(NamedTuple):
     kind: str  # "folder", "file", "whole file"
 
 
-def rank_outputs(settings: Settings, *, pipeline: int, stage: int, stages: int) -> list[Output]:
+def rank_outputs(settings: Settings, *, pipeline: int, stage: int, last_worker: int) -> list[Output]:
     """Return the outputs that this rank will write."""
     kinds = {"trace": "folder"}
     if pipeline == 0:
         kinds |= {"checkpoint": "folder", "export": "whole file"}
-    if pipeline == 0 and stage == stages - 1:
+    if pipeline == 0 and stage == last_worker:
         kinds |= {"runs": "folder", "metrics": "file"}
     if pipeline == 0 and stage == 0:
         kinds |= {"out": "folder"}

@@ -132,8 +132,8 @@ def _check_and_balance(
     blocks, stages = len(task.model.blocks), world.num_stages * settings.num_stages_per_worker
     counts = tuple((blocks + stage) // stages for stage in range(stages))
     with muted():
-        plan_run(settings, task, counts, pipelines=world.num_pipelines, elastic=collectives.is_elastic)
-    outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
+        plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, elastic=collectives.is_elastic)
+    outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, last_worker=plan.spec.last_worker)
     check_outputs_writable(outputs, rank=world.rank, host=world.host)
     if settings.checkpoint is not None and settings.resume_directory is None:
         check_empty(Path(settings.checkpoint))

@@ -173,8 +173,9 @@ def plan_run(
         settings = with_stored_batching(_with_stored_norm_rule(settings, stored), stored)
         if warning := staleness_warning(settings, settings, stages=len(counts)):
             logger.warning(warning, extra=STDOUT)
+    stages = settings.stage_placement(len(counts) // settings.num_stages_per_worker)
     with GENERATOR_LOCK:  # building blocks to inspect them draws random numbers
-        ties = ties_of(task.model, counts, stages_per_worker=settings.num_stages_per_worker)
+        ties = ties_of(task.model, counts, stages_per_worker=stages.stages_per_worker, v_shaped=stages.v_shaped)
         min_samples = min_microbatch_size(settings, task, position, pipelines=pipelines)
     size = samples_read(settings, task.train.size, pipelines=pipelines)
     _warn_of_unread_samples(settings, size, task.train.size)
@@ -340,9 +341,9 @@ def _pipeline_spec(
     sync = make_synchroniser(settings)
     acts_on = sync.acts_on if elastic else frozenset({"gradients"})
     norm = settings.clip_grad_norm is not None or settings.amp == "fp16"
-    return PipelineSpec(
-        stages=len(counts),
-        stages_per_worker=settings.num_stages_per_worker,
+    workers = len(counts) // settings.num_stages_per_worker
+    return replace(
+        settings.stage_placement(workers),
         microbatches=settings.num_microbatches,
         accumulate=settings.accumulate,
         batches_per_epoch=None if step_schedule.syncs_at_epoch_end else data.batches_per_epoch,
@@ -352,7 +353,7 @@ def _pipeline_spec(
         first_come=sync.partners == "partial" or mixes_on_device(settings.replica_transport, sync),
         paced=elastic and sync.bounds_staleness,
         norm=norm,
-        lagged_norm=norm and settings.lags_norm(len(counts) // settings.num_stages_per_worker),
+        lagged_norm=norm and settings.lags_norm(workers),
         ties=links_of(ties),
     )
 

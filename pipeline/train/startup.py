@@ -143,7 +143,7 @@ def _plan_and_check(settings: Settings, task: Task, collectives: Collectives) ->
     check_same_data(task, collectives)
     check_stages(plan, task, collectives)
     if not collectives.joined_late:  # else the job has checked them already
-        outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, stages=world.num_stages)
+        outputs = rank_outputs(settings, pipeline=world.pipeline, stage=world.stage, last_worker=plan.spec.last_worker)
         check_outputs_writable(outputs, rank=world.rank, host=world.host)
     return replace(plan, fingerprint=fingerprint), task
 

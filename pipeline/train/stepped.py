@@ -31,7 +31,6 @@ from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.report.training_log import NullTrainingLog
 from pipeline.schedules import program as schedules
-from pipeline.schedules.pipeline_spec import worker_of
 from pipeline.schedules.validator import validate
 from pipeline.sync import make_synchroniser
 from pipeline.train.build_replicas import plan_segments
@@ -306,7 +305,7 @@ class SteppedTrainer(Worker):
     def _step_means(self) -> dict[str, float]:
         criterion, sums = self.task.criterion, self.stage.take_sums()
         own = torch.tensor([float(sums.get(name, 0.0)) for name in criterion.names], dtype=torch.float64)
-        (values,) = self._from_stage(self.world.num_stages - 1, (own,))
+        (values,) = self._from_stage(self.world.last_worker, (own,))
         means = criterion.means(dict(zip(criterion.names, values.tolist(), strict=True)))
         if self.world.is_last_stage:
             self.log.own_loss = means["loss"]
@@ -319,7 +318,7 @@ class SteppedTrainer(Worker):
             return
         for name, stage in model.recipe.plan.assigned_by_stage(self.plan.counts).items():
             path, _, key = name.rpartition(".")
-            module, source = model.recipe.template.get_submodule(path), worker_of(stage, self.world.num_stages)
+            module, source = model.recipe.template.get_submodule(path), self.plan.spec.worker_of(stage)
             value = getattr(module, key, None) if self.world.stage == source else None
             is_small = isinstance(value, torch.Tensor) and value.numel() <= SHARED_ELEMENTS
             is_plain = isinstance(value, bool | int | float | str)

@@ -82,6 +82,7 @@ class Worker(ABC):
     ) -> None:
         self.plan, self.task, self.collectives, self.transport = plan, task, collectives, transport
         self.world, self.settings, self.step_schedule = collectives.world, plan.settings, plan.step_schedule
+        self.world.last_worker = plan.spec.last_worker
         self.batches = plan.step_schedule.start  # done at the last sync point
         self.samples, self.seconds = 0, 0.0  # trained by this pipeline, and the time that took
         self.guard = RLock()  # held while the weights change, and while they are copied
@@ -304,6 +305,7 @@ class Worker(ABC):
             criterion=self.task.criterion,
             in_flight=schedules.max_in_flight(self.plan.schedule, spec, self.world.stage),
             stages_per_worker=spec.stages_per_worker,
+            v_shaped=spec.v_shaped,
             device=self.world.device,
             options=options,
         )

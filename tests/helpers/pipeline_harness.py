@@ -90,11 +90,13 @@ class Job:
 
 def run_stage(job: Job, position: int, transport: Any) -> tuple[Executor, dict[str, Tensor]]:
     """Train worker `position` of `job`. Return its executor and final state."""
+    schedule = SCHEDULES[job.schedule]
     with GENERATOR_LOCK:
-        ties = ties_of(job.model, job.counts, stages_per_worker=job.stages_per_worker)
+        ties = ties_of(job.model, job.counts, stages_per_worker=job.stages_per_worker, v_shaped=schedule.v_shaped)
     shape = PipelineSpec(
         stages=len(job.counts),
         stages_per_worker=job.stages_per_worker,
+        v_shaped=schedule.v_shaped,
         microbatches=job.microbatches,
         accumulate=job.accumulate,
         norm=job.options.max_norm is not None or job.options.amp is torch.float16,
@@ -103,11 +105,10 @@ def run_stage(job: Job, position: int, transport: Any) -> tuple[Executor, dict[s
         ordered=job.ordered,
         replicas=1 if job.reducer is None else 2,
     )
-    schedule = SCHEDULES[job.schedule]
     stage = make_stage(
         job.model, job.counts, position, OPTIMIZERS[job.optimizer],
         seed=job.seed, criterion=job.criterion, options=job.options, stages_per_worker=job.stages_per_worker,
-        in_flight=max_in_flight(schedule, shape, position), device=job.device,
+        in_flight=max_in_flight(schedule, shape, position), device=job.device, v_shaped=schedule.v_shaped,
     )  # fmt: skip
     hooks = Hooks(
         inputs=lambda m: job.batch(m)[0],

@@ -142,11 +142,10 @@ class ClientApi(ABC):
         """Reduce one value from each live worker of a scope to a result that all of them receive.
 
         Args:
-            scope: "stage" (its replicas), "pipeline" (its stages), "all", or "last" (the last stage's replicas; other
-                stages receive the result, but their values are ignored).
+            scope: "stage" (its replicas), "pipeline" (its stages) or "all".
             fold: "nothing" (a barrier), "all", "any", "alike" (all values are equal and not None), "sum" (of dicts of
                 numbers), or "given" (the value that is not None). With "rows to first" and "rows to speaker", the first
-                rank or the logging rank receives all values by rank, and the others None.
+                rank or the last of the first pipeline receives all values by rank, and the others None.
         """
         return self.ask(GatherValue(key, value, scope, fold))  # type: ignore[arg-type]
 
@@ -155,7 +154,7 @@ class ClientApi(ABC):
         return self.ask(ProposeFirst(key, value, segment))
 
     def send_to_logger(self, value: Any) -> None:
-        """Forward a JSON value to the logging rank (the last stage of the first live pipeline), without waiting."""
+        """Forward a JSON value to the logging rank (this stage of the first live pipeline), without waiting."""
         self.ask(SendToLogger(value))
 
     def state_source(self) -> Future[tuple[int, str]]:

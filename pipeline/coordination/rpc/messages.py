@@ -211,7 +211,7 @@ class GatherValue(NamedTuple):
 
     key: str
     value: Any
-    scope: Literal["stage", "pipeline", "all", "last"]
+    scope: Literal["stage", "pipeline", "all"]
     fold: str
 
 
@@ -237,7 +237,7 @@ class Agreed(NamedTuple):
 
 
 class SendToLogger(NamedTuple):
-    """Forward a value to the logging rank: the last stage of the first live pipeline."""
+    """Forward a value to the logging rank: the sender's own stage in the first live pipeline."""
 
     value: Any
 

@@ -241,7 +241,7 @@ def first(job: JobState, requester: Requester, request: ProposeFirst, now: float
 
 def forward(job: JobState, requester: Requester, request: SendToLogger, now: float) -> Message:
     if job.membership.live:
-        logging_rank = job.membership.pipelines[min(job.membership.live)].members[job.rules.stages - 1]
+        logging_rank = job.membership.pipelines[min(job.membership.live)].members[requester.member.stage]
         job.replies.push(ForwardedValue(request.value), [logging_rank])
     return Ack()
 

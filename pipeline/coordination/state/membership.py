@@ -296,9 +296,9 @@ class Membership:
                 yield from (member for member in pipeline.members.values() if not member.gone)
 
     def scope(self, member: Member, scope: str) -> Iterator[Member]:
-        """Return the workers of a gather's scope: "stage", "pipeline", "last" (all last stages) or "all"."""
+        """Return the workers of a gather's scope: "stage", "pipeline" or "all"."""
         everybody = self.pipeline_of(member).members.values() if scope == "pipeline" else self.live_members()
-        stage = {"stage": member.stage, "last": self.rules.stages - 1}.get(scope)
+        stage = member.stage if scope == "stage" else None
         return (other for other in everybody if stage in (None, other.stage) and not other.gone)
 
     def others(self, pipeline: FailureDomain) -> Iterator[Member]:

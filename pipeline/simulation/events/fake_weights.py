@@ -91,6 +91,9 @@ class FakeWeights:
     def drop_weights(self) -> None:
         return None
 
+    def complete_gradients(self) -> None:
+        return None
+
     def gradient_squares(self) -> Tensor:
         return torch.ones(1, dtype=torch.float64)
 

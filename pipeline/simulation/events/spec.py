@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 from pipeline.hetero.slowdowns import Slowdowns
+from pipeline.schedules.config import V_SHAPED
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.sync.protocol import BaseSynchroniser
@@ -84,6 +85,7 @@ class VirtualJob:
         return PipelineSpec(
             stages=self.stages * self.stages_per_worker,
             stages_per_worker=self.stages_per_worker,
+            v_shaped=self.schedule in V_SHAPED,
             microbatches=self.microbatches,
             accumulate=self.accumulate,
             norm=self.norm,

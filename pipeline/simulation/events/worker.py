@@ -363,10 +363,10 @@ class VirtualWorker:
         assert self._elastic is not None
         self.ends[segment] = self._elastic.k
         self.run.stopped(self, segment)
-        if self.place.stage == self.job.stages - 1:
+        if self.place.stage == self.spec.last_worker:
             # the next batch request ends the work of all stages alike
             with suppress(Fenced, CoordinatorLost, TooFewReplicas):
-                self.elastic_group.gather("sums", {"loss": 1.0}, scope="last", fold="sum")
+                self.elastic_group.gather("sums", {"loss": 1.0}, scope="stage", fold="sum")
         live, _ = self.replicas.size_and_index()
         if self.job.interruptible:
             self._vote_and_checkpoint(self._elastic, live)

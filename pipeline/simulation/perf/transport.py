@@ -56,7 +56,7 @@ class TimedPipe(Pipe):
 
     def __init__(self, job: TimedJob, network: HostLinks, row: Sequence[Place], engine: Engine) -> None:
         super().__init__(engine, lambda: 0.0)
-        self._job, self._network, self._row = job, network, row
+        self._job, self._network, self._row, self._spec = job, network, row, job.shape()
         self._limits = job.hetero.edges(row) if job.hetero.links else {}
         self._limited_until = defaultdict[tuple[int, int], float](float)
         self._edges: dict[Edge, TimedEdge] = {}
@@ -93,6 +93,6 @@ class TimedPipe(Pipe):
         if kind in "TW":
             return self._job.link_bytes[(source, to) if kind == "W" else (to, source)]
         # a boundary has the number of the stage after it
-        behind = chunk * self._job.stages + (to if kind == "A" else source)
+        behind = [*self._spec.stages_of(to if kind == "A" else source).values()][chunk]
         remote = self._job.remote_activation_bytes if self._row[source].host != self._row[to].host else ()
         return (remote or self._job.activation_bytes)[behind - 1]

@@ -155,8 +155,8 @@ def test_a_whole_job_from_hello_to_bye() -> None:
         one, two = results([client.final(0) for client in clients[::2]])
         assert one == two and one.members == (0, 1)
         assert results(
-            [client.gather("loss", client.pipeline / 2, "last", "rows to speaker") for client in clients]
-        ) == [None, {1: 0, 3: 0.5}, None, None]
+            [client.gather("loss", client.pipeline / 2, "stage", "rows to first") for client in clients]
+        ) == [{0: 0, 2: 0.5}, {1: 0, 3: 0.5}, None, None]
         assert [client.first("name", client.stage).result(SOON_S) for client in clients[1::-1]] == [1, 1]
         for client in clients:
             client.bye()

@@ -709,7 +709,7 @@ def test_the_final_average_of_a_segment_that_the_others_have_finished_is_refused
 
 
 @pytest.mark.parametrize(
-    ("scope", "members"), [("stage", [0, 2, 4]), ("pipeline", [0, 1]), ("all", [0, 1, 2, 3, 4, 5]), ("last", [1, 3, 5])]
+    ("scope", "members"), [("stage", [0, 2, 4]), ("pipeline", [0, 1]), ("all", [0, 1, 2, 3, 4, 5])]
 )
 def test_gather_completes_when_all_members_have_contributed(scope: str, members: list[int]) -> None:
     job = Job(stages=2, pipelines=3).start()
@@ -852,14 +852,6 @@ def test_gather_result_does_not_change_for_a_late_contribution() -> None:
     assert job.reply(late)["value"] == {"n": 2}  # type: ignore[index]
 
 
-def test_other_stages_only_receive_in_a_last_stage_gather() -> None:
-    job = Job(stages=2, pipelines=1).start()
-    listener = job.gather(0, 0, value=None, scope="last", fold="given")
-    assert job.reply(listener) is None
-    job.gather(0, 1, value=0.5, scope="last", fold="given")
-    assert job.reply(listener)["value"] == 0.5  # type: ignore[index]
-
-
 def test_gather_timeout_names_the_missing_workers() -> None:
     job = Job(pipelines=3, heartbeat_timeout_s=1e6).start()
     waiting = job.gather(1, key="score/3", value=1)
@@ -920,7 +912,7 @@ def random_event(job: Job, rng: random.Random, incarnations: dict[int, int], ask
         "gather": {
             "key": "x",
             "value": 1,
-            "scope": rng.choice(["stage", "pipeline", "all", "last"]),
+            "scope": rng.choice(["stage", "pipeline", "all"]),
             "fold": rng.choice(["nothing", "all", "given", "rows to first", "rows to speaker"]),
         },
         "first": {"key": "x", "value": 1, "segment": segment},

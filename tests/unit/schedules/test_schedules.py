@@ -16,7 +16,7 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import edges, max_in_flight, peak_versions, program, updates_of
 from pipeline.transport.protocol import CHANNELS
 
-FLUSHED = [name for name, schedule in SCHEDULES.items() if schedule.flushes]
+FLUSHED = [name for name, schedule in SCHEDULES.items() if schedule.flushes and not schedule.v_shaped]
 
 
 def order(name: str, stage: int, stages: int, microbatches: int, count: int) -> str:

@@ -217,15 +217,15 @@ def test_settings_are_checked_and_frozen_without_the_command_line() -> None:
         Settings().epochs = 3  # type: ignore[misc]
 
 
-def test_stages_per_worker_defaults_to_two_only_for_interleaved() -> None:
+def test_stages_per_worker_defaults_to_two_for_interleaved_and_v_schedules() -> None:
     found = {name: Settings(pipeline=name).num_stages_per_worker for name in SCHEDULES}
-    assert found == dict.fromkeys(SCHEDULES, 1) | {"interleaved": 2, "zb-interleaved": 2}
+    assert found == dict.fromkeys(SCHEDULES, 1) | dict.fromkeys(["interleaved", "zb-interleaved", "1f1b-v", "zb-v"], 2)
     assert Settings(pipeline="interleaved", stages_per_worker=3).num_stages_per_worker == 3
     assert Settings(pipeline="1f1b", stages_per_worker=1).num_stages_per_worker == 1
 
 
 def test_microbatches_default_to_four_where_a_batch_is_split() -> None:
-    assert [Settings(pipeline=name).num_microbatches for name in SCHEDULES] == [4, 4, 4, 4, 4, 4, 1, 4, 1, 1]
+    assert [Settings(pipeline=name).num_microbatches for name in SCHEDULES] == [4] * 8 + [1, 4, 1, 1]
     assert Settings(pipeline="1f1b", batch_size=3).num_microbatches == 3
 
 

@@ -24,6 +24,7 @@ from pipeline.models import make_model
 from pipeline.models.profile_file import BlockCost, Conditions, LinkCost, Profile, SharedCores, TiedSize, save_profile
 from pipeline.placement import Placement, grid, rcpu
 from pipeline.report.plots import draw_scaling
+from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.settings import Settings
 from pipeline.simulation.events.coordinator import VirtualClient, VirtualCoordinator
 from pipeline.simulation.perf.job import TimedJob
@@ -238,7 +239,8 @@ def test_replicas_exchange_a_tied_parameter_once() -> None:
         blocks=blocks, counts=(1, 1), seconds={}, input_bytes=8, tied=(TiedSize("embeddings", "head", 900),)
     )
     assert costs.parameter_bytes == (1000, 100)
-    assert (costs.link_bytes(workers=1), costs.link_bytes(workers=2)) == ({}, {(0, 1): 900})
+    together, apart = (PipelineSpec(stages=2, stages_per_worker=each) for each in (2, 1))
+    assert (costs.link_bytes(together), costs.link_bytes(apart)) == ({}, {(0, 1): 900})
 
 
 def test_simulate_checks_the_layout_against_the_worker_count(capsys: pytest.CaptureFixture[str]) -> None:

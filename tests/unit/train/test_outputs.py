@@ -24,7 +24,7 @@ def test_each_rank_checks_only_the_outputs_it_writes(tmp_path: Path) -> None:
     settings = tiny_settings(tmp_path, checkpoint="c", export="e", profile="p", trace="t")
 
     def names(pipeline: int, stage: int) -> set[str]:
-        return {output.name for output in rank_outputs(settings, pipeline=pipeline, stage=stage, stages=3)}
+        return {output.name for output in rank_outputs(settings, pipeline=pipeline, stage=stage, last_worker=2)}
 
     assert names(0, 0) == {"checkpoint", "export", "out", "trace"}
     assert names(0, 1) == {"checkpoint", "export", "trace"}

@@ -1,0 +1,77 @@
+"""Training in the V placement equals unsplit training, and a tied weight stays on worker 0."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+import torch
+
+from pipeline.stage.stage import Stage, StageOptions
+from pipeline.transport.local import local_transports
+from tests.helpers.pipeline_harness import OPTIMIZERS, Unsplit, assert_equal, run_threads
+from tests.helpers.threaded_jobs import train_here
+from tests.helpers.tiny_task import even_cut, losses
+from tests.unit.stage.test_equivalence import bert_job, mlp_job
+
+NAMES = ("1f1b-v", "zb-v")
+TIED = "bert.embeddings.word_embeddings.weight"
+
+
+def trained(job):
+    return run_threads(job, local_transports(job.workers, stages_per_worker=2, timeout_s=60))
+
+
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize(("workers", "microbatches"), [(1, 2), (2, 1), (2, 5), (4, 3)])
+def test_a_perceptron_equals_unsplit_training_bit_for_bit(name, workers, microbatches):
+    job = mlp_job(2 * workers, name, stages_per_worker=2, microbatches=microbatches, accumulate=2, batchnorm=True)
+    assert_equal(trained(job)[1], Unsplit(job).train(), tolerance=0)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_tied_weight_is_held_once_and_counts_once_in_the_norm(name):
+    options = StageOptions(max_norm=0.5, recompute=name == "zb-v")
+    job = bert_job(4, name, stages_per_worker=2, microbatches=3, batches=2, options=options)
+    (first, second), state = trained(job)
+    assert_equal(state, Unsplit(job).train(), tolerance=1e-5)
+    assert not (first.stage.ties or first.stage.borrowed or second.stage.borrowed)
+    slot_of = first.stage.weights.slot_of
+    assert slot_of[TIED] == slot_of["cls.predictions.decoder.weight"] and TIED not in second.stage.weights.slot_of
+
+
+def test_the_hooks_of_a_tied_weight_see_its_whole_gradient_once_per_update(monkeypatch):
+    calls, build = [], Stage.__init__
+
+    def with_hooks(stage, *arguments, **keywords):
+        build(stage, *arguments, **keywords)
+        if TIED in stage.weights.slot_of:
+            parameter = stage.weights.parameters[stage.weights.slot_of[TIED]]
+            parameter.register_hook(lambda gradient: gradient / gradient.norm())
+            parameter.register_post_accumulate_grad_hook(lambda each: calls.append(float(each.grad.norm())))
+
+    monkeypatch.setattr(Stage, "__init__", with_hooks)
+    job = bert_job(4, "zb-v", stages_per_worker=2, microbatches=2, batches=1, options=StageOptions(max_norm=1e9))
+    state, plain = trained(job)[1], Unsplit(job)
+    for microbatch in range(2):
+        plain.loss(plain.modules, microbatch).backward()
+    weight = plain.modules[0].get_parameter("word_embeddings.weight")
+    weight.grad /= weight.grad.norm()
+    OPTIMIZERS["sgd"]([weight]).step()
+    assert calls == pytest.approx([1.0])
+    torch.testing.assert_close(state[f"model.{TIED}"], weight.detach())
+
+
+@pytest.mark.parametrize(("name", "more"), [("zb-v", {"sync": "dist_sync"}), ("1f1b-v", {"sync": "d_psgd"})])
+def test_elastic_replicas_log_what_they_do_under_1f1b(tmp_path, name, more):
+    events = {}
+    for schedule, stages in ((name, 4), ("1f1b", 2)):
+        options = {"pipeline": schedule, "microbatches": 2, "partition": even_cut(stages), "accumulate": 2, **more}
+        train_here(
+            tmp_path / schedule, pipelines=2, stages=2, task={"train_size": 96}, epochs=1, consensus_every=1, **options
+        )
+        lines = (tmp_path / schedule / "metrics.jsonl").read_text().splitlines()
+        events[schedule] = [json.loads(line) for line in lines]
+    assert losses(tmp_path / name) == pytest.approx(losses(tmp_path / "1f1b"), abs=1e-6) != []
+    ours, theirs = ({each["event"]: each.get("loss") for each in found} for found in events.values())
+    assert ours.keys() == theirs.keys() and ours["validation"] == pytest.approx(theirs["validation"], abs=1e-6)
