@@ -14,12 +14,25 @@ if TYPE_CHECKING:
     from pipeline.api.loop import Pipeline
     from pipeline.api.recipe import recipe_task, run_recipe
     from pipeline.api.result import Result
+    from pipeline.train.evaluator import EvalPrediction, PredictionOutput
 
-__all__ = ["Pipeline", "Result", "__version__", "cut", "fit", "recipe_task", "run_recipe"]
+__all__ = [
+    "EvalPrediction",
+    "Pipeline",
+    "PredictionOutput",
+    "Result",
+    "__version__",
+    "cut",
+    "fit",
+    "recipe_task",
+    "run_recipe",
+]
 __getattr__ = exports(
     __name__,
     {
+        "EvalPrediction": "pipeline.train.evaluator",
         "Pipeline": "pipeline.api.loop",
+        "PredictionOutput": "pipeline.train.evaluator",
         "Result": "pipeline.api.result",
         "cut": "pipeline.api.cut",
         "fit": "pipeline.api.fit",

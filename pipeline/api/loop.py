@@ -5,21 +5,30 @@ from __future__ import annotations
 import atexit
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from pipeline.api.cut import is_on_meta, stored_weights, trial_conditions
+from pipeline.api.evaluation import (
+    as_batch,
+    first_batch,
+    for_outputs,
+    loss_without_labels,
+    make_evaluation,
+    named_sets,
+    output_split,
+)
 from pipeline.api.final_weights import copy_weights
 from pipeline.api.fit import check_start, describe_batch
-from pipeline.api.generation import Generation
+from pipeline.api.generation import Call, Generation
 from pipeline.api.job import chief_host, join_job, report_uncaught_errors
 from pipeline.api.loop_checkpoints import LoopCheckpoints, kept_group_options
 from pipeline.api.loop_data import Collated, LoopData, collated, split_batch
@@ -40,6 +49,7 @@ from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.rows import Rows
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.train.data_check import check_same_data
+from pipeline.train.evaluator import Evaluated, PredictionOutput, make_recorder, prefixed
 from pipeline.train.plan import check_stream
 from pipeline.train.stage_check import check_evaluates
 from pipeline.train.startup import set_up_device
@@ -65,6 +75,14 @@ class _Pass:
     after_step: float = 0.0
     is_left: bool = False
     batch: Collated | None = None
+
+
+class BatchOutput(NamedTuple):
+    """What `Pipeline.forward` returns: the mean loss if the batch has labels, and tensors in host memory."""
+
+    loss: float | None
+    logits: Any
+    labels: Any
 
 
 class Batches:
@@ -100,13 +118,15 @@ class Pipeline:
 
     Args:
         optimizer: a torch optimiser on the model's parameters; `step` steps it.
+        compute_metrics, preprocess_logits_for_metrics, label_names: as for `fit`; `evaluate` and `predict` use them.
         loss, count, collate, init, example, check, argv, options: as for `fit`. `clip_grad_norm=` clips the gradients;
             `epochs=` and `max_steps=` give the length of the run, for `progress`.
 
     Attributes:
         settings: all options.
         rank, stage, pipeline, num_pipelines: where this process is in the job.
-        metrics: the loss and the loss function's further values, of the last `step` or `evaluate`.
+        metrics: the loss and the loss function's further values, of the last `step` or `evaluate`. With
+            `compute_metrics` or named data sets, `evaluate` adds all its values under their `eval_` names.
 
     Raises:
         UserError: an option needs the loop of `fit`, or does not fit the launched processes.
@@ -120,6 +140,9 @@ class Pipeline:
         loss: Loss | None = None,
         count: Count | None = None,
         collate: Collate | None = None,
+        compute_metrics: Callable[[Any], Any] | None = None,
+        preprocess_logits_for_metrics: Callable[[Any, Any], Any] | None = None,
+        label_names: Sequence[str] | None = None,
         init: str | os.PathLike[str] | None = None,
         example: Any = None,
         check: bool = True,
@@ -133,6 +156,8 @@ class Pipeline:
         self._model, self._optimizer = model, UserOptimizer(model, optimizer)
         self._loss, self._count, self._collate = loss, count, collate
         self._example, self._check = example, check
+        self._evaluation = make_evaluation(compute_metrics, preprocess_logits_for_metrics, label_names)
+        self._predicts_only = False  # whether the model was cut on a batch without labels
         self.settings, self._has_epochs = resolved.settings, "epochs" in resolved.given
         world = self._world = join_job(resolved)
         check_loop_launcher(world)
@@ -143,7 +168,7 @@ class Pipeline:
         self._checkpoints = LoopCheckpoints(self._optimizer, self.settings)
         self._started: LoopRank | None = None
         self._resume: ResumeState | None = None  # loaded before the start
-        self._data: dict[int, LoopData] = {}  # the latest for training and for validation
+        self._data: dict[str, LoopData] = {}  # the latest for each purpose
         self._pass: _Pass | None = None
         self._has_own_batches = self._is_closed = self._has_failed = self._has_warned_unsplit = False
         with logging_rank(world.rank):
@@ -163,7 +188,7 @@ class Pipeline:
             UserError: the data cannot be collated, or differ between the ranks.
         """
         with self._call():
-            found = self._open(data, collate, TRAIN)
+            found = self._open(data, collate, "batches")
             check_stream(self.settings, found.split)
             return Batches(lambda: self._iterate(found), lambda: self._plan_of(found).steps)
 
@@ -211,18 +236,9 @@ class Pipeline:
             The mean loss of this pipeline's batch, the same on all its stages.
         """
         with self._call():
+            self._check_has_loss("step")
             if self._started is None:
-                first = [part for part, _ in split_batch(batch, self.settings.num_microbatches, min_samples=2)]
-                self._start(
-                    prepare_own_batches(
-                        self._model,
-                        first,
-                        loss=self._loss,
-                        count=self._count,
-                        example=self._example,
-                        conditions=self._conditions,
-                    )
-                )
+                self._start_on_batch(batch)
             rank = self._rank
             self._check_step()
             inputs, weights = zip(*rank.data.weigh(self._split(batch)), strict=True)
@@ -255,6 +271,11 @@ class Pipeline:
                 )
             self._end_pass(finished=False)
         self._has_own_batches = self._pass is None
+
+    @property
+    def grad_norm(self) -> float | None:
+        """The gradient's norm in the last step, before clipping; None unless `clip_grad_norm` or float16 needs it."""
+        return None if self._started is None else self._started.trainer.stage.grad_norm
 
     @property
     def steps(self) -> int:
@@ -332,27 +353,81 @@ class Pipeline:
                 self._model, {k: read() for k, read in stored_weights(self._model, self.settings.init).items()}
             )
 
-    # --- between two passes
+    def forward(
+        self,
+        batch: Any,
+        *,
+        outputs: bool = True,
+        ignore_keys: Collection[str] | None = None,
+        function: Loss | None = None,
+    ) -> BatchOutput:
+        """Run one batch in eval mode, and return the results on all stages of this pipeline, which all call it.
+
+        Args:
+            outputs: whether to return the logits and labels too, as `compute_metrics` would get them.
+            ignore_keys: of the model's result, in place of its `config.keys_to_ignore_at_inference`.
+            function: (model, batch) -> what to return as the logits. It runs on the whole batch, in place of the loss.
+        """
+        with self._call():
+            batch = as_batch(batch, None if self._started is None else self._rank.data.batches)
+            if self._started is None and not self._start_for_prediction(batch):
+                self._start_on_batch(batch)
+            rank = self._rank
+            rank.generation.announce(Call.OTHER)
+            check_evaluates(rank.cut, stages=len(rank.trainer.plan.counts))
+            data = for_outputs(rank.data, batch, self._evaluation.label_names)
+            if function is None:
+                parts = split_batch(batch, self.settings.num_microbatches)
+            else:
+                data, parts = replace(data, count=None), [(batch, 1)]
+            inputs, weights = zip(*data.weigh(parts), strict=True)
+            recorder = make_recorder(rank.trainer.task, ignored=ignore_keys, function=function, keeps=outputs)
+            loss, logits, labels = rank.trainer.forward(inputs, weights, recorder)
+            return BatchOutput(None if self._predicts_only else loss, logits, labels)
+
+    # --- between two steps under all-reduce, else between two passes
 
     def evaluate(self, data: Any, *, collate: Collate | None = None) -> float:
         """Return the mean loss over a whole data set in eval mode, the same on all ranks; see also `metrics`.
 
+        Of a dict of named data sets it evaluates each, and returns the loss of the first.
+
         Raises:
-            UserError: it is called inside a pass.
+            UserError: it is called inside a pass of an elastic job, or the data have no labels.
         """
         with self._call():
-            self._check_between_passes("evaluate")
-            found = self._open(data, collate, VALIDATION)
-            self._between_passes("evaluate").agree("evaluate")
-            check_evaluates(self._rank.cut, stages=len(self._rank.trainer.plan.counts))
-            self.metrics = self._rank.trainer.validate(found.split)
+            sets = named_sets(data, self._data["batches"].data if "batches" in self._data else None) or {"": data}
+            found = {name: self._evaluate(each, collate, "evaluate", name).metrics for name, each in sets.items()}
+            if not all(found.values()):
+                raise UserError("pipe.evaluate was given data without labels; call pipe.predict")
+            self.metrics = dict(next(iter(found.values())))
+            for name in found if "" not in found or self._evaluation.compute_metrics is not None else ():
+                self.metrics |= prefixed(found[name], "eval", name)
             return self.metrics["loss"]
+
+    def predict(self, data: Any, *, collate: Collate | None = None) -> PredictionOutput:
+        """Return the model's outputs for a whole data set, in its order and on all ranks. It need not have labels.
+
+        Raises:
+            UserError: it is called inside a pass of an elastic job.
+        """
+        with self._call():
+            found = self._evaluate(data, collate, "predict")
+            return PredictionOutput(*found.outputs, {} if self._predicts_only else prefixed(found.metrics, "test"))
+
+    def _evaluate(self, data: Any, collate: Collate | None, action: str, name: str = "") -> Evaluated:
+        self._check_between_passes(action)
+        found = self._open(data, collate, action, name)
+        rank = self._between_passes(action)
+        rank.agree(action)
+        check_evaluates(rank.cut, stages=len(rank.trainer.plan.counts))
+        return rank.trainer.evaluate(found.split, predicts=action == "predict")
 
     def save(self, directory: str | os.PathLike[str], *, scheduler: LRScheduler | None = None) -> None:
         """Add a checkpoint of the weights, the optimiser, the counters and `scheduler` to a directory of all hosts.
 
         Raises:
-            UserError: it is called inside a pass, the directory has another run's checkpoints, or writing fails.
+            UserError: it is inside an elastic pass, the directory has another run's checkpoints, or writing fails.
         """
         with self._call():
             rank = self._between_passes("save")
@@ -376,7 +451,7 @@ class Pipeline:
         """Write the weights as `Result.export` does, once, on the chief's host; all ranks or only one may call it.
 
         Raises:
-            UserError: it is called inside a pass, the path cannot be written, or the weights are NaN.
+            UserError: it is called inside a pass of an elastic job, the path cannot be written, or the weights are NaN.
         """
         with self._call():
             if self._started is None and self._resume is not None:
@@ -386,10 +461,14 @@ class Pipeline:
                 self._between_passes("export").agree(EXPORT + os.fspath(path))
 
     def _check_between_passes(self, action: str) -> None:
-        if self._pass is not None and not self._pass.is_left:
+        if self._pass is None or self._pass.is_left:
+            return
+        is_elastic = self._rank.trainer.collectives.is_elastic
+        if is_elastic or action in ("batches", "load"):
+            why = ", where pipelines may be at different steps" if is_elastic else ""
             raise UserError(
-                f"pipe.{action} was called inside a pass of pipe.batches, where pipelines may be at different steps; "
-                "call it after that loop, or delete its iterator"
+                f"pipe.{action} was called inside a pass of pipe.batches{why}; call it after that loop, or delete its "
+                "iterator"
             )
 
     def _between_passes(self, action: str) -> LoopRank:
@@ -397,7 +476,8 @@ class Pipeline:
         self._check_between_passes(action)
         if self._started is None:
             raise UserError(f"pipe.{action} was called before the model was cut; train or evaluate first")
-        self._end_pass(finished=False)
+        if self._pass is not None and self._pass.is_left:
+            self._end_pass(finished=False)
         return self._started
 
     # --- start and end
@@ -407,23 +487,27 @@ class Pipeline:
         assert self._started is not None
         return self._started
 
-    def _open(self, data: Any, collate: Collate | None, split: int) -> LoopData:
+    def _open(self, data: Any, collate: Collate | None, action: str, name: str = "") -> LoopData:
         """Return the readers of a data set. A new one is compared between the ranks, and the first starts the job."""
-        collate, action = collate or self._collate, "batches" if split == TRAIN else "evaluate"
-        if split in self._data and self._data[split].is_for(data, collate):
-            return self._data[split]
+        collate, split, key = collate or self._collate, TRAIN if action == "batches" else VALIDATION, action + name
+        self._check_has_loss(action)
+        if key in self._data and self._data[key].is_for(data, collate):
+            return self._data[key]
         collator = Collator(collate, self._model if self._loss is None else None)
         source = BatchSource(data, collator, seed=self.settings.seed, split=split)
         if not len(source):
             raise UserError(f"pipe.{action} was given no samples; give a data set that has some")
-        if self._started is None:
+        if self._started is None and not (action == "predict" and self._start_for_prediction(first_batch(source))):
             self._start(self._prepare(data, collate))
         rank = self._between_passes(action)
         rank.agree(f"{action} with new data")
-        found = LoopData(data, collate, source, rank.data.split(source))
-        name = "train" if split == TRAIN else "val"
-        check_same_data(replace(rank.trainer.task, **{name: found.split}), rank.trainer.collectives)  # type: ignore[arg-type]
-        self._data[split] = found
+        if action == "predict" or (action == "evaluate" and self._evaluation.compute_metrics is not None):
+            found = LoopData(data, collate, source, output_split(rank.data, source, self._evaluation.label_names))
+        else:
+            found = LoopData(data, collate, source, rank.data.split(source))
+        field = "train" if split == TRAIN else "val"
+        check_same_data(replace(rank.trainer.task, **{field: found.split}), rank.trainer.collectives)  # type: ignore[arg-type]
+        self._data[key] = found
         return found
 
     def _prepare(self, data: Any, collate: Collate | None) -> UserData:
@@ -439,10 +523,49 @@ class Pipeline:
             conditions=self._conditions,
         )
 
+    def _start_on_batch(self, batch: Any) -> None:
+        first = [part for part, _ in split_batch(batch, self.settings.num_microbatches, min_samples=2)]
+        self._start(
+            prepare_own_batches(
+                self._model,
+                first,
+                loss=self._loss,
+                count=self._count,
+                example=self._example,
+                conditions=self._conditions,
+            )
+        )
+
+    def _start_for_prediction(self, batch: Any) -> bool:
+        """Start on `example`, or else without a loss, if this first batch has no labels; return whether that is so."""
+        batch = as_batch(batch, None)
+        stand_in = loss_without_labels(self._model, self._loss, batch, self._conditions)
+        if stand_in is None:
+            return False
+        if self._example is None:
+            self._loss, self._count, self._predicts_only = stand_in, None, True
+            self._evaluation = replace(self._evaluation, compute_metrics=None, label_names=None)
+        self._start_on_batch(batch)
+        return True
+
+    def _check_has_loss(self, action: str) -> None:
+        if self._predicts_only and action != "predict":
+            raise UserError(
+                f"pipe.{action} needs the loss, but the model was cut on data without labels; call pipe.batches or "
+                "pipe.evaluate first, or give Pipeline example=, a batch with labels"
+            )
+
     def _start(self, prepared: UserData) -> None:
         settings, model = self.settings, self._model
         self._started = LoopRank(
-            model, self._optimizer, prepared, loss=self._loss, check=self._check, settings=settings, world=self._world
+            model,
+            self._optimizer,
+            prepared,
+            loss=self._loss,
+            check=self._check,
+            evaluation=self._evaluation,
+            settings=settings,
+            world=self._world,
         )
         self._load_state()
         if self._world.size > 1 or settings.trace:

@@ -31,7 +31,7 @@ from pipeline.models.shared import with_all_ties
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer
-from pipeline.train.plan import Task
+from pipeline.train.plan import Evaluation, Task
 from pipeline.train.run import train, write_trace
 from pipeline.train.run_hooks import RunHooks
 from pipeline.train.startup import join_replicas, open_worker, prepare_run
@@ -69,6 +69,7 @@ class LoopRank:
         *,
         loss: Loss | None,
         check: bool,
+        evaluation: Evaluation,
         settings: Settings,
         world: World,
     ) -> None:
@@ -82,6 +83,7 @@ class LoopRank:
         settings = replace(settings, init=None if self._on_meta else settings.init)
         criterion = WeightedMean(self.cut.recipe.plan.metrics)
         task = Task(model=self.cut, criterion=criterion, train=placeholder_split(), val=None, optimizer=optimizer)
+        task = replace(task, evaluation=evaluation)
         if settings.dry_run or settings.measure:
             train(settings, task, world)
             raise SystemExit(0)

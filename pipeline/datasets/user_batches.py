@@ -63,6 +63,19 @@ class BatchSource:
     def __len__(self) -> int:
         return len(self._data)
 
+    def like(self, data: Any, name: str) -> BatchSource:
+        """Return a source of other data to evaluate, collated in the same way; errors call them `name`."""
+        source = BatchSource(_as_dataset(data, name), self._collator, seed=self._seed, split=VALIDATION)
+        if not len(source):
+            raise UserError(f"{name} has no samples; give a data set that has some")
+        return source
+
+    def in_tuples(self) -> BatchSource:
+        """Return this source with each batch as the only item of a tuple."""
+        twin: Any = copy.copy(self)
+        twin._collator = lambda samples, indices: (self._collator(samples, indices),)
+        return twin  # type: ignore[no-any-return]
+
     def batch(self, keys: Keys) -> Any:
         """Return the batch of these samples, as the loss function takes it."""
         return self.collate([self.sample(key) for key in keys], keys)
@@ -132,7 +145,7 @@ class UserData:
     Attributes:
         batches: the format to cut the model on; its `sample` gives real batches if the data set is known.
         count: batch -> what its loss is a mean of; None for its samples.
-        countable: a flat batch whose count is not 0, once one has been seen.
+        countable: a flat batch whose count is not 0, once one has been seen; () if no batch may be replaced.
     """
 
     train: BatchSource

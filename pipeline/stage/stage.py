@@ -28,6 +28,7 @@ from pipeline.models.boundary import caller, from_inputs, is_differentiable, pac
 from pipeline.models.forward_code import may_be_sparse, may_recompute, may_unfreeze
 from pipeline.models.replay.blocks import fused, instance_of, layers_of
 from pipeline.models.replay.intercept import UnitSeeds
+from pipeline.models.replay.outputs import active_recorder
 from pipeline.models.snapshot import Reachable
 from pipeline.models.tensor_access import hook_tables, without_hooks
 from pipeline.stage.blocks import BlockModule, StageOptions, compiler, deferred_norms, prepare
@@ -132,6 +133,7 @@ class Stage:
         self.name_of: Callable[[int], int] = lambda microbatch: microbatch  # the number that seeds its forward
         self.updates = 0
         self.skipped_updates = 0
+        self.grad_norm: float | None = None  # of the whole model in the last update, if clipping or float16 needs it
         self.waited_s = 0.0  # time that the current forward has waited for weights
         self._seeded = SeededCaller(generators_of(device))
 
@@ -402,7 +404,7 @@ class Stage:
 
     def unscale_and_clip(self, squared: float) -> bool:
         """Unscale and clip the gradients, given the global squared norm; return False to skip the update (overflow)."""
-        finite = math.isfinite(squared)
+        finite, self.grad_norm = math.isfinite(squared), math.sqrt(squared)
         factor = 1.0 / self.scaler.scale
         if finite and self.options.max_norm is not None:
             factor *= min(1.0, self.options.max_norm / (squared**0.5 + 1e-6))
@@ -532,6 +534,8 @@ class Stage:
                 return outputs
             _, sums = local.criterion(outputs, targets, local.criterion.count(targets))
         self._sums.add(sums)
+        if (recorder := active_recorder()) is not None:
+            recorder.end_microbatch(outputs, targets)
         return ()
 
     def train(self, training: bool) -> None:

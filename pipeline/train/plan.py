@@ -5,8 +5,8 @@ settings, task ─► partition, ties ─► sampler ─► step schedule ─►
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Protocol
 
@@ -73,6 +73,22 @@ class EmulatedTiming:
     clock: DeadlineClock
 
 
+@dataclass(frozen=True, kw_only=True)
+class Evaluation:
+    """What is computed beside the validation loss, and who is told; the fields are arguments of `heturun.fit`.
+
+    Attributes:
+        named: the validation sets, if they have names. `Task.val` is the first.
+    """
+
+    named: Mapping[str, Split] = field(default_factory=dict)
+    test: Split | None = None
+    compute_metrics: Callable[[Any], Any] | None = None
+    preprocess_logits_for_metrics: Callable[[Any, Any], Any] | None = None
+    label_names: Sequence[str] | None = None
+    callbacks: Sequence[Any] = ()
+
+
 @renamed_fields(photos="imagenet_style", pace="emulated_timing", listen="make_writer", keep="on_epoch_end")
 @dataclass(frozen=True, kw_only=True)
 class Task:
@@ -99,6 +115,7 @@ class Task:
     make_writer: Callable[[int], ScalarWriter] | None = None
     on_epoch_end: Callable[[int, Mapping[str, Tensor]], None] | None = None
     optimizer: UserOptimizer | None = None
+    evaluation: Evaluation = field(default_factory=Evaluation)
 
     @cached_property
     def least_samples(self) -> int:

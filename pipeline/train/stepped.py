@@ -23,19 +23,24 @@ from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.data.epochs import START_OF_DATA, DataPosition, Segments, StepSchedule
 from pipeline.data.loader import InputSupply, TargetSupply
 from pipeline.data.sampler import ENDLESS, TrainSampler
-from pipeline.errors import UserError, attempt
+from pipeline.errors import Fenced, UserError, attempt
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.models.boundary import from_host_data, to_host_data
 from pipeline.models.replay.cut import CutModel
+from pipeline.models.replay.outputs import OutputRecorder
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
+from pipeline.replicas.last_stages import transfer
 from pipeline.report.training_log import NullTrainingLog
 from pipeline.schedules import program as schedules
 from pipeline.schedules.validator import validate
+from pipeline.stage.executor import Hooks
 from pipeline.sync import make_synchroniser
 from pipeline.train.build_replicas import plan_segments
+from pipeline.train.evaluator import Evaluated, describe_failure
 from pipeline.train.plan import RunPlan, Split, Task, with_stored_batching
 from pipeline.train.stateful import StageReplicaState, States, ValuesOnly
+from pipeline.train.validation import run_validation
 from pipeline.train.worker import Worker
 from pipeline.transport.protocol import Tensors, Transport
 
@@ -159,6 +164,7 @@ class SteppedTrainer(Worker):
         super().__init__(plan, task, collectives, transport, slowdowns)
         self.steps, self.position = 0, START_OF_DATA
         self._steps_before_pass, self._is_in_pass = 0, False
+        self._trained = 0  # the batch of the pass at which a checkpoint continues
         self._next_microbatch = 0
         self._is_averaged = True  # whether static replicas have the same running statistics
         self._checked_lengths = {plan.microbatches}
@@ -191,7 +197,7 @@ class SteppedTrainer(Worker):
 
     @override
     def data_position(self, batches: int) -> DataPosition:
-        return self.position
+        return self.assignment.plan.position(self._trained) if self._is_in_pass else self.position
 
     # --- a pass
 
@@ -213,14 +219,15 @@ class SteppedTrainer(Worker):
         self.segments.add(planned.first, planned.stop, steps=self.steps + planned.steps)
         self.replicas.mixer.step = self._steps_before_pass = self.steps
         self.assignment = replace(self.replicas.begin_segment(), plan=planned.sampler)
-        self._counted, self._is_in_pass = self.assignment.first, True
+        self._counted = self._trained = self.assignment.first
+        self._is_in_pass = True
         return self.assignment
 
     def end_batch(self) -> None:
         """Report this pipeline's next batch as done, with or without a step; called by all its stages."""
         if self.collectives.is_elastic:
             self.replicas.after_update(self.assignment, self._counted * self.plan.microbatches)
-        self._counted += 1
+        self._counted = self._trained = self._counted + 1
 
     def end_pass(self, planned: PassPlan, *, finished: bool) -> None:
         """End the segment. Elastic replicas drop the batches that are left, and average their weights.
@@ -269,7 +276,7 @@ class SteppedTrainer(Worker):
         self.executor.run(schedules.program(self.plan.schedule, spec, self.world.stage, numbers))
         means = self._step_means()
         self._share_assigned_attributes()
-        self.steps, self._is_averaged = self.steps + 1, False
+        self.steps, self._trained, self._is_averaged = self.steps + 1, self._counted + 1, False
         self.samples += sum(len(each) for each in weights)
         self.live_stats.updated(self.samples)
         self._stop_clocks(started)
@@ -338,17 +345,39 @@ class SteppedTrainer(Worker):
                 self.transport.send(stage, HOST_CHANNEL, self._next_microbatch, tensors)
         return tensors
 
-    # --- between passes
+    # --- between two steps; in an elastic job, between passes
 
-    def validate(self, data: Split) -> dict[str, float]:
-        """Return the criterion's means over `data`, of which every live pipeline takes a part."""
+    def evaluate(self, data: Split, *, predicts: bool = False) -> Evaluated:
+        """Evaluate `data`, of which every live pipeline takes a part; see `Evaluator.join`."""
         live = self.replicas.participants().live
         if isinstance(self.collectives, ElasticCollectives):
             live = tuple(self.collectives.elastic_group.live_pipelines())
-        self.task = replace(self.task, val=data)
         self.executor.share_tied_weight(self._next_microbatch)
-        sums = self._validate(pipelines=len(live), pipeline=live.index(self.world.pipeline))
-        return self.task.criterion.means(self.collectives.sum_over_all(sums or {}))
+        found = self.evaluator.evaluate(data, len(live), live.index(self.world.pipeline), predicts=predicts)
+        if found is None:
+            raise Fenced(f"pipeline {self.world.pipeline} was cut off from the job during an evaluation")
+        return found
+
+    def forward(
+        self, inputs: Sequence[Tensors], weights: Tensors, recorder: OutputRecorder
+    ) -> tuple[float | None, Any, Any]:
+        """Return (loss, outputs, labels) of the micro-batches of a `step`, in evaluation mode and on every stage.
+
+        Called by all stages of a pipeline.
+        """
+        world, weights = self.world, self._from_stage(0, weights)
+        hooks = Hooks(inputs=InputSupply(enumerate(inputs)), targets=lambda k: ((weights[k].to(world.device),), None))
+        self.executor.share_tied_weight(self._next_microbatch)
+        program = schedules.forward_only(self.plan.spec, world.stage, range(len(weights)))
+        with recorder.recording():
+            sums = run_validation(self.executor, self.transport, program, hooks)
+        loss = self.task.criterion.means(sums)["loss"] if recorder.has_loss else None
+        found, error = recorder.take(), recorder.error
+        own = loss, found, error and describe_failure(error, "recording the outputs", world.rank)
+        shared, found, problem = transfer(own, world.pipeline_group(), source=world.last_worker)
+        if problem:
+            raise error or UserError(problem)
+        return shared, *(found or (None, None))
 
     def load(self, resume: ResumeState | None) -> None:
         """Load a checkpoint, or else the weights of --init if there are any, and synchronise the replicas."""

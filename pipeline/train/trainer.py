@@ -108,7 +108,9 @@ class Trainer(Worker):
         pipelines, index = self.replicas.size_and_index()
         validates, sums = self.step_schedule.validates(batches), None
         if validates:
-            sums = self._validate(pipelines=pipelines, pipeline=index, interruptible=self._may_give_up_validation())
+            sums = self._validate(
+                data=self.task.val, pipelines=pipelines, pipeline=index, interruptible=self._may_give_up_validation()
+            )
         decision = self.interrupts.vote(live=pipelines, validated=sums is not None or not validates)
         if sums is not None and not decision.unvalidated:
             self._after_validation(sums)
@@ -131,7 +133,8 @@ class Trainer(Worker):
         """Make the validation that a signal interrupted just before the resumed checkpoint."""
         if self.checkpoints.unvalidated and self.step_schedule.validate_every:
             self._after_validation(
-                self._validate(pipelines=self.world.num_pipelines, pipeline=self.world.pipeline) or {}
+                self._validate(data=self.task.val, pipelines=self.world.num_pipelines, pipeline=self.world.pipeline)
+                or {}
             )
 
     def _log_validation(self, sums: dict[str, float]) -> None:
@@ -140,7 +143,7 @@ class Trainer(Worker):
     def evaluate(self) -> None:
         """Validate the current weights, in place of `run`; called by all ranks."""
         pipelines, index = self.replicas.size_and_index()
-        self._log_validation(self._validate(pipelines=pipelines, pipeline=index) or {})
+        self._log_validation(self._validate(data=self.task.val, pipelines=pipelines, pipeline=index) or {})
         self.log.close()
 
     def _log_traffic(self) -> None:

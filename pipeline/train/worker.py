@@ -47,10 +47,11 @@ from pipeline.stage.stage import Stage, StageOptions
 from pipeline.sync.registry import SERVED
 from pipeline.train.build_replicas import make_sync_components, plan_segments
 from pipeline.train.checkpoint_manager import CheckpointManager
+from pipeline.train.evaluator import Evaluator
 from pipeline.train.interrupts import Interrupts
 from pipeline.train.lr.scheduler import LRScheduler
 from pipeline.train.lr.user_scheduler import UserLRScheduler
-from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Task, is_stream
+from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Split, Task, is_stream
 from pipeline.train.stateful import (
     LaggedNormState,
     LossScaleState,
@@ -94,6 +95,7 @@ class Worker(ABC):
             pipeline=self.world.pipeline, stage=self.world.stage, steps=self.settings.trace_steps, actions=actions
         )
         self.slowdowns = slowdowns
+        self.evaluator = Evaluator(lambda: self.task, collectives, self._validate)
         self.build()
         if self.world.control is not None:
             self.world.control.add_status_provider(self.status)
@@ -130,13 +132,14 @@ class Worker(ABC):
         self.live_stats.stop()
         self.seconds += perf_counter() - started
 
-    def _validate(self, *, pipelines: int, pipeline: int, interruptible: bool = False) -> dict[str, float] | None:
+    def _validate(
+        self, *, data: Split, pipelines: int, pipeline: int, interruptible: bool = False
+    ) -> dict[str, float] | None:
         """Validate on shard `pipeline` of `pipelines`; return the criterion's sums on the last stage, else {}.
 
         If it is `interruptible`, a signal ends it early, and the result is None.
         """
-        val, world = self.task.val, self.world
-        assert val is not None
+        val, world = data, self.world
         sampler = ValidationSampler(
             size=val.size,
             batch_size=self.settings.batch_size_of(world.pipeline),

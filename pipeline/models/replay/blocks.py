@@ -20,6 +20,7 @@ from pipeline.models.modes import enter_training_mode, saved_modes
 from pipeline.models.replay.batch import BatchFormat, Loss
 from pipeline.models.replay.intercept import Compute, Unit, UnitSeeds
 from pipeline.models.replay.meta import Stored
+from pipeline.models.replay.outputs import with_recording
 from pipeline.models.replay.plan import EXTRA_STATE, Plan
 from pipeline.models.replay.redirect import GpuRedirect
 from pipeline.models.replay.released import Released, give_value, release
@@ -336,10 +337,10 @@ class Segment:
         instance.before_forward()
         with self._redirect():
             if self._shell is None:
-                batch = recipe.batches.unflatten(inputs)
+                batch, loss = recipe.batches.unflatten(inputs), with_recording(recipe.loss)
                 if instance.is_compiled and self._compute is _plainly:
-                    return outputs_of(recipe.loss(instance.model, batch), instance.plan)
-                return outputs_of(run_whole(instance, recipe.loss, batch, seeds, self._compute), instance.plan)
+                    return outputs_of(loss(instance.model, batch), instance.plan)
+                return outputs_of(run_whole(instance, loss, batch, seeds, self._compute), instance.plan)
             return Run(self._shell, instance.plan, self._blocks, seeds)(recipe.batches, recipe.loss, inputs)
 
     def _redirect(self) -> AbstractContextManager[Any]:

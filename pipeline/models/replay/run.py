@@ -21,6 +21,7 @@ from pipeline.models.boundary import Tensors, from_host_data, to_host_data
 from pipeline.models.replay import tape
 from pipeline.models.replay.batch import BatchFormat, Loss, loss_and_metrics
 from pipeline.models.replay.intercept import Compute, Unit, UnitSeeds
+from pipeline.models.replay.outputs import active_recorder, with_recording
 from pipeline.models.replay.plan import END, Origin, Plan
 from pipeline.models.replay.shell import ModuleTree, Shell
 from pipeline.models.replay.trial import Trial, collective_in_stages, users_line
@@ -132,7 +133,7 @@ class Run(TorchFunctionMode):
                 copies = (tensor.clone() for tensor in common)  # the forward may write to them, on every stage
                 batch = batches.build(tree, tuple(next(copies if travels else tracked) for travels in everywhere))
                 with self, self._shell.interceptor.handling(self._call_unit):
-                    result = _call_loss(loss, self._shell.model, batch)
+                    result = _call_loss(with_recording(loss), self._shell.model, batch)
                 return self._finish(result)
         except _Leave:
             numbers, device = sorted(self._outgoing), self._shell.device
@@ -243,7 +244,8 @@ class Run(TorchFunctionMode):
         if self._position >= self._stop or position == END:
             self._check_tape_is_used_up()
         if self._position >= self._stop:
-            for tensor in tensors_in(arguments):  # whatever the example did
+            alive = () if active_recorder() is None else list(self._numbers)  # the model may return any of them
+            for tensor in (*tensors_in(arguments), *alive):  # whatever the example did
                 if tensor in self._numbers and tensor not in self._absent:
                     self._outgoing[self._numbers[tensor]] = tensor
             raise _Leave
@@ -322,7 +324,7 @@ class Run(TorchFunctionMode):
         self._count += 1
 
     def _restore(self, origin: Origin, dtype: str, shape: list[int], on_host: bool) -> Tensor:
-        received = self._received.get(self._count)
+        received = self._received.pop(self._count, None)
         if received is None:
             tensor = self._shell.placeholder(shape, getattr(torch, dtype), on_host=on_host)
         else:

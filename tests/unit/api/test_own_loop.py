@@ -133,12 +133,12 @@ def test_progress_runs_over_the_epochs_or_the_steps_or_else_the_pass(options, ex
     assert pipe.progress == 1
 
 
-@pytest.mark.parametrize("call", ["evaluate", "save", "load", "export"])
-def test_calls_that_need_all_pipelines_raise_inside_a_pass(call):
+def test_a_load_inside_a_pass_is_refused_and_an_evaluation_changes_nothing():
     loop = Loop()
     for batch in loop.pipe.batches(ROWS[:16]):
-        with pytest.raises(UserError, match=f"pipe.{call} was called inside a pass"):
-            getattr(loop.pipe, call)(HELD_OUT if call == "evaluate" else "out")
+        with pytest.raises(UserError, match=r"pipe\.load was called inside a pass"):
+            loop.pipe.load("out")
+        loop.pipe.evaluate(HELD_OUT)
         loop.train([batch])
     loop.assert_equals_plain_loop()
 
@@ -148,7 +148,7 @@ def test_next_begins_a_pass_that_a_loop_continues():
     batches = loop.pipe.batches(ROWS)
     loop.train([next(batches), next(batches)])
     with pytest.raises(UserError, match="inside a pass"):
-        loop.pipe.evaluate(HELD_OUT)
+        loop.pipe.load("out")
     assert_close(loop.train(batches).batches, list(Loop().pipe.batches(ROWS)))
 
 

@@ -1,0 +1,115 @@
+"""The arguments of `fit` and `Pipeline` that concern evaluation: metrics, named data sets, and data without labels."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+
+from pipeline.datasets.base import Split
+from pipeline.datasets.user_batches import EXAMPLE_SAMPLES, BatchSource, UserData
+from pipeline.errors import UserError
+from pipeline.models.replay.batch import BatchFormat, Loss, default_loss, loss_and_metrics
+from pipeline.models.replay.outputs import Labels, stand_in_loss
+from pipeline.models.replay.run import run_trial
+from pipeline.models.replay.trial import Conditions, trial_of
+from pipeline.train.plan import Evaluation
+
+
+def make_evaluation(compute_metrics: Any, preprocess: Any, label_names: Any) -> Evaluation:
+    """Return these arguments as an `Evaluation`, or raise `UserError` if one is of the wrong kind."""
+    for name, value, expected in (
+        ("compute_metrics", compute_metrics, "(EvalPrediction) -> {name: number}"),
+        ("preprocess_logits_for_metrics", preprocess, "(logits, labels) -> logits"),
+    ):
+        if value is not None and not callable(value):
+            raise UserError(f"{name} is a {type(value).__name__}; give one function {expected}")
+    if label_names is not None and not isinstance(label_names, list | tuple):
+        raise UserError(f"label_names={label_names!r:.60}: expected a list of keys, as in ['labels']")
+    return Evaluation(
+        compute_metrics=compute_metrics, preprocess_logits_for_metrics=preprocess, label_names=label_names
+    )
+
+
+def named_sets(val: Any, train: Any) -> dict[str, Any]:
+    """Return name -> data set; a single data set, which may be a dict of columns, has the name "".
+
+    >>> train = [{"x": 1.0, "label": 0}]
+    >>> list(named_sets({"x": [1.0], "label": [0]}, train)), list(named_sets({"a": train, "b": train}, train))
+    ([''], ['a', 'b'])
+    """
+    if not isinstance(val, Mapping) or not val or _are_columns(val, train):
+        return {} if val is None else {"": val}
+    if not all(isinstance(name, str) and name for name in val):
+        raise UserError(f"the validation sets have the names {list(val)!r:.80}; give each a string that is not empty")
+    return dict(val)
+
+
+def _are_columns(val: Mapping[Any, Any], train: Any) -> bool:
+    """Return whether the values of a dict are columns, judging by a training sample, and else by their own items."""
+    sample = None
+    with suppress(Exception):  # the data are checked where they are read
+        sample = train if isinstance(train, Mapping) else getattr(train, "dataset", train)[0]
+    if any(isinstance(each, Tensor | np.ndarray) for each in val.values()):
+        return True
+    if sample is not None and not (isinstance(sample, Mapping) and set(val).isdisjoint(sample)):
+        return isinstance(sample, Mapping)
+    return any(isinstance(each, list) and each and not isinstance(each[0], Mapping | tuple) for each in val.values())
+
+
+def as_batch(batch: Any, batches: BatchFormat | None) -> Any:
+    """Return a bare tensor, which is an input without its label, as a tuple, unless the model was cut on such."""
+    takes_bare = batches is not None and isinstance(batches.unflatten(batches.example), Tensor)
+    return (batch,) if isinstance(batch, Tensor) and not takes_bare else batch
+
+
+def first_batch(source: BatchSource) -> Any:
+    """Return a small batch of a data set."""
+    return source.batch([(0, index) for index in range(min(EXAMPLE_SAMPLES, len(source)))])
+
+
+def for_outputs(data: UserData, batch: Any, label_names: Sequence[str] | None) -> UserData:
+    """Return `data` for evaluating batches like this one, of which none may be replaced for having nothing to count.
+
+    Raises:
+        UserError: `label_names` are not keys of the batches that the model was cut on.
+    """
+    example = data.example
+    absent = [name for name in label_names or () if not isinstance(example, Mapping) or name not in example]
+    if absent:
+        has = f"has {', '.join(map(str, example))}" if isinstance(example, Mapping) else "is not a dict"
+        raise UserError(f"label_names= has {absent[0]!r}, but a batch {has}; give keys of the batch, or leave it out")
+    return replace(data, countable=(), count=None if Labels(example, label_names).are_missing(batch) else data.count)
+
+
+def output_split(data: UserData, source: BatchSource, label_names: Sequence[str] | None) -> Split:
+    """Return the split of a data set whose outputs are recorded. It need not have labels.
+
+    Raises:
+        UserError: its batches do not fit the model.
+    """
+    if as_batch(batch := first_batch(source), data.batches) is not batch:
+        source = source.in_tuples()
+    batch = first_batch(source)
+    data.batches.flatten(batch)
+    return for_outputs(data, batch, label_names).split(source)
+
+
+def loss_without_labels(model: nn.Module, loss: Loss | None, batch: Any, conditions: Conditions) -> Loss | None:
+    """Return a loss on which to cut the model for prediction, if `loss` cannot be computed for this batch."""
+    loss = loss or default_loss
+    if isinstance(batch, Mapping):
+        if Labels(batch).names:
+            return None
+        with suppress(Exception), trial_of(model, loss, conditions) as trial:  # a loss may need no labels
+            batches = BatchFormat(batch)
+            loss_and_metrics(run_trial(trial, loss, batches.unflatten(trial.on_device(batches.example))))
+            return None
+    elif not isinstance(batch, tuple | list) or len(batch) > 1:
+        return None
+    return partial(stand_in_loss, loss)

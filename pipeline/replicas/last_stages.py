@@ -1,0 +1,112 @@
+"""Exchange the results of an evaluation between the last stages of a job's pipelines.
+
+Sums go through the job's collectives. Tensors go from host to host: over torch.distributed in a static job, and over
+peer-to-peer TCP in an elastic one, where a pipeline may be lost at any time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from pipeline.errors import GroupBroken
+from pipeline.models import boundary
+from pipeline.replicas.collectives import Collectives, StaticCollectives
+from pipeline.replicas.elastic_collectives import ElasticCollectives
+from pipeline.replicas.p2p import packing
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS
+
+STREAM = "evaluation"
+
+
+class StaticLastStages:
+    """The exchange of a job that needs all its ranks. All last stages make the same calls."""
+
+    def __init__(self, collectives: StaticCollectives) -> None:
+        self._collectives = collectives
+        self._offered: Any = None
+
+    def add_up(self, sums: dict[str, float]) -> dict[str, float] | None:
+        """Return the sums over the live last stages, or None if this pipeline is cut off from the job."""
+        return self._collectives.sum_over_pipelines(sums)
+
+    def offer(self, value: Any) -> None:
+        """Set this pipeline's nested host tensors, before an `add_up` that `collect` follows."""
+        self._offered = value
+
+    def collect(self, pipelines: Sequence[int], *, everywhere: bool) -> list[Any] | None:
+        """Return what these pipelines offer, on all of them or on the first; [] elsewhere, None if one was lost."""
+        world, values = self._collectives.world, []
+        if len(pipelines) == 1:
+            return [self._offered]
+        with world.waiting("predictions", [world.rank_of(each, world.stage) for each in pipelines]):
+            for source in pipelines:
+                receiver = None if everywhere else pipelines[0]
+                values.append(transfer(self._offered, self._collectives.last_row(), source=source, receiver=receiver))
+        return values if everywhere or world.pipeline == pipelines[0] else []
+
+
+class ElasticLastStages:
+    """As `StaticLastStages`, but no pipeline waits for one that is lost."""
+
+    def __init__(self, collectives: ElasticCollectives) -> None:
+        self._group = collectives.elastic_group
+        self._offered: Any = None
+
+    def add_up(self, sums: dict[str, float]) -> dict[str, float] | None:
+        with suppress(*DEFERRED_ERRORS):
+            added: dict[str, float] = self._group.gather(STREAM, sums, scope="stage", fold="sum")
+            return added
+        return None
+
+    def offer(self, value: Any) -> None:
+        self._offered = value
+        self._group.p2p.serve(STREAM, lambda peer, request: boundary.pack(self._offered, STREAM))
+
+    def collect(self, pipelines: Sequence[int], *, everywhere: bool) -> list[Any] | None:
+        own = self._group.pipeline
+        if not everywhere and own != pipelines[0]:
+            return []
+        others = [each for each in pipelines if each != own]
+        try:
+            replies = self._group.p2p.ask([(each, ()) for each in others], STREAM)
+        except GroupBroken:
+            return None
+        values = {each: boundary.unpack(tuple(reply or ())) for each, reply in zip(others, replies, strict=True)}
+        return [values.get(each, self._offered) for each in pipelines]
+
+
+def last_stages(collectives: Collectives) -> StaticLastStages | ElasticLastStages:
+    """Return the exchange that suits a job."""
+    if isinstance(collectives, ElasticCollectives):
+        return ElasticLastStages(collectives)
+    assert isinstance(collectives, StaticCollectives)
+    return StaticLastStages(collectives)
+
+
+def transfer(value: Any, group: dist.ProcessGroup | None, *, source: int, receiver: int | None = None) -> Any:
+    """Send the nested host tensors of group rank `source` to `receiver`, or to all; other ranks keep their `value`."""
+    if group is None or source == receiver or (receiver is not None and group.rank() not in (source, receiver)):
+        return value
+    root, sends = dist.get_global_rank(group, source), group.rank() == source
+
+    def move(tensor: torch.Tensor) -> torch.Tensor:
+        if receiver is None:
+            dist.broadcast(tensor, root, group=group)
+        elif sends:
+            dist.send(tensor, dist.get_global_rank(group, receiver), group=group)
+        else:
+            dist.recv(tensor, root, group=group)
+        return tensor
+
+    if sends:
+        data = torch.frombuffer(bytearray().join(packing.pack(boundary.pack(value, STREAM))), dtype=torch.uint8)
+        move(torch.tensor([len(data)], device="cpu"))
+        move(data)
+        return value
+    size = int(move(torch.tensor([0], device="cpu")))
+    return boundary.unpack(tuple(packing.unpack(move(torch.empty(size, dtype=torch.uint8, device="cpu")))))

@@ -1,0 +1,217 @@
+"""Evaluate a whole data set: every live pipeline runs a shard, and the last stages join the results in order.
+
+    pipeline 0   samples 0-4 ──┐
+    pipeline 1   samples 5-9 ──┴─► compute_metrics on the first one's last stage ──► metrics on all ranks
+
+If a pipeline is lost meanwhile, the others divide the samples again. Only last stages take part in these decisions, and
+pass them on within their pipelines, so the stages of one pipeline never disagree.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
+from typing import Any, NamedTuple
+
+from torch import Tensor
+from torch.utils._pytree import tree_map_only
+
+from pipeline.errors import UserError
+from pipeline.models.replay.cut import CutModel
+from pipeline.models.replay.outputs import Labels, OutputRecorder, concatenated
+from pipeline.replicas.collectives import Collectives
+from pipeline.replicas.last_stages import last_stages, transfer
+from pipeline.train.plan import Split, Task
+
+# Keys, or their prefixes, of what travels with the criterion's sums.
+SHARD, ERROR, METRICS, UNLABELLED, AGAIN = "#shard ", "#error ", "#metrics ", "#unlabelled", "#again"
+MAX_ATTEMPTS = 20  # of one evaluation
+
+
+class EvalPrediction(NamedTuple):
+    """What `compute_metrics` takes: NumPy arrays with a row per sample, or tuples of them, padded with -100."""
+
+    predictions: Any
+    label_ids: Any
+
+
+class PredictionOutput(NamedTuple):
+    """The outputs and labels of a data set, as in `EvalPrediction`, and its `test_` metrics if it has labels."""
+
+    predictions: Any
+    label_ids: Any
+    metrics: dict[str, float]
+
+
+class Shard(NamedTuple):
+    """One pipeline's part of an evaluation: `number` of `count`."""
+
+    data: Split
+    count: int
+    number: int
+    sums: dict[str, float]
+    recorder: OutputRecorder | None
+
+
+class Evaluated(NamedTuple):
+    """The result for a whole data set.
+
+    Attributes:
+        sums: of the criterion.
+        metrics: the criterion's means and the values of `compute_metrics`; none for data without labels.
+        outputs: if they were asked for.
+    """
+
+    sums: dict[str, float]
+    metrics: dict[str, float]
+    outputs: EvalPrediction = EvalPrediction(None, None)
+
+
+def prefixed(metrics: Mapping[str, float], *words: str) -> dict[str, float]:
+    """Return metrics under the names that transformers' Trainer gives them.
+
+    >>> prefixed({"loss": 1.0, "eval_f1": 0.5}, "eval", ""), prefixed({"loss": 1.0}, "eval", "matched")
+    ({'eval_loss': 1.0, 'eval_f1': 0.5}, {'eval_matched_loss': 1.0})
+    """
+    prefix = "".join(f"{word}_" for word in words if word)
+    return {name if name.startswith(prefix) else prefix + name: value for name, value in metrics.items()}
+
+
+def make_recorder(task: Task, **options: Any) -> OutputRecorder:
+    """Return a recorder for the outputs of a task's model; `options` are those of `OutputRecorder`."""
+    given, model = task.evaluation, task.model
+    if not isinstance(model, CutModel):
+        return OutputRecorder(None, preprocess=given.preprocess_logits_for_metrics)
+    batches = model.recipe.batches
+    labels = Labels(batches.unflatten(batches.example), given.label_names)
+    metrics = model.recipe.plan.metrics
+    return OutputRecorder(labels, metrics=metrics, preprocess=given.preprocess_logits_for_metrics, **options)
+
+
+class Evaluator:
+    """One rank's part in evaluations. All live ranks make the same calls, with the same weights.
+
+    Args:
+        task: returns the task.
+        validate: runs a shard; see `Worker._validate`.
+    """
+
+    def __init__(
+        self, task: Callable[[], Task], collectives: Collectives, validate: Callable[..., dict[str, float] | None]
+    ) -> None:
+        self._task, self._collectives, self._validate = task, collectives, validate
+        self._world, self._others = collectives.world, last_stages(collectives)
+        self._error: Exception | None = None  # what the user's functions have raised on this rank
+
+    def evaluate(self, data: Split, count: int, number: int, *, predicts: bool = False) -> Evaluated | None:
+        """Run shard `number` of `count`, and `join` it with the others."""
+        shard = self.run(data, count, number, predicts=predicts)
+        assert shard is not None
+        return self.join(shard, predicts=predicts)
+
+    def run(
+        self, data: Split, count: int, number: int, *, predicts: bool = False, interruptible: bool = False
+    ) -> Shard | None:
+        """Run shard `number` of `count` on this pipeline; None if it is `interruptible`, and a signal has ended it."""
+        task = self._task()
+        recorder = make_recorder(task) if predicts or task.evaluation.compute_metrics is not None else None
+        with nullcontext() if recorder is None else recorder.recording():
+            sums = self._validate(data=data, pipelines=count, pipeline=number, interruptible=interruptible)
+        return None if sums is None else Shard(data, count, number, sums, recorder)
+
+    def join(self, shard: Shard, *, predicts: bool = False) -> Evaluated | None:
+        """Return the result for all shards, with the outputs if it `predicts`; None if this pipeline is cut off.
+
+        Raises:
+            UserError: on all ranks, if the metrics cannot be computed; the rank where that failed raises the cause.
+        """
+        world = self._world
+        for _ in range(MAX_ATTEMPTS):
+            outcome, outputs = self._exchange(shard, predicts) if world.is_last_stage else (None, None)
+            outcome = self._collectives.from_last_stage(outcome)
+            error, self._error = self._error, None
+            if outcome is None:
+                return None
+            if ERROR in outcome:
+                raise error or UserError(outcome[ERROR])
+            if AGAIN not in outcome:
+                outputs = transfer(outputs, world.pipeline_group(), source=world.last_worker) if predicts else None
+                return Evaluated(outcome["sums"], outcome["metrics"], _as_arrays(outputs or (None, None)))
+            shard = self.run(shard.data, *outcome[AGAIN], predicts=predicts) or shard
+        raise UserError(f"the pipelines failed {MAX_ATTEMPTS} times to exchange predictions; check their network")
+
+    def _exchange(self, shard: Shard, predicts: bool) -> tuple[dict[str, Any] | None, Any]:
+        """Return the outcome of an attempt as JSON, and the joined outputs if this last stage has them."""
+        recorder, others, pipeline = shard.recorder, self._others, self._world.pipeline
+        own = {**shard.sums, SHARD + json.dumps([pipeline, shard.number, shard.count]): 1.0}
+        if recorder is not None:
+            others.offer(recorder.take())
+            own |= self._failure(recorder.error, "recording the outputs") | {UNLABELLED: float(not recorder.has_loss)}
+        try:
+            total = others.add_up(own)
+            if total is None or _found(total, ERROR):
+                return total and {ERROR: _found(total, ERROR)[0]}, None
+            shards = sorted(_found(total, SHARD))
+            pipelines = [each[0] for each in shards]
+            again = {AGAIN: [len(pipelines), pipelines.index(pipeline)]} if pipeline in pipelines else None
+            if again is None or shards != [[each, number, len(shards)] for number, each in enumerate(pipelines)]:
+                return again, None
+            sums = {name: value for name, value in total.items() if not name.startswith("#")}
+            means = {} if total.get(UNLABELLED) else self._task().criterion.means(sums)
+            if recorder is None:
+                return {"sums": sums, "metrics": means}, None
+            parts = others.collect(pipelines, everywhere=predicts)
+            outputs, own = self._computed(parts, computes=pipeline == pipelines[0], labelled=bool(means))
+            total = others.add_up(own)
+        finally:
+            others.offer(None)
+        if total is None or _found(total, ERROR):
+            return total and {ERROR: _found(total, ERROR)[0]}, None
+        if AGAIN in total or not _found(total, METRICS):
+            return again, None
+        return {"sums": sums, "metrics": _found(total, METRICS)[0] | means}, outputs
+
+    def _computed(self, parts: list[Any] | None, *, computes: bool, labelled: bool) -> tuple[Any, dict[str, float]]:
+        """Return the joined outputs, and this last stage's message to the others."""
+        if not parts:
+            return None, {AGAIN: 1.0} if parts is None else {}
+        function = self._task().evaluation.compute_metrics
+        try:
+            outputs = concatenated([part for part in parts if part is not None])
+            metrics = _checked(function(_as_arrays(outputs))) if function and computes and labelled else {}
+        except Exception as error:
+            return None, self._failure(error, "compute_metrics")
+        return outputs, {METRICS + json.dumps(metrics): 1.0} if computes else {}
+
+    def _failure(self, error: Exception | None, what: str) -> dict[str, float]:
+        self._error = error
+        return {} if error is None else {ERROR + json.dumps(describe_failure(error, what, self._world.rank)): 1.0}
+
+
+def describe_failure(error: Exception, what: str, rank: int) -> str:
+    """Return the line that other ranks raise for an error in a user's function."""
+    text = f"{' '.join(str(error).split()):.2000}"
+    return text if isinstance(error, UserError) else f"{what} has failed on rank {rank}: {type(error).__name__}: {text}"
+
+
+def _found(sums: Mapping[str, float], prefix: str) -> list[Any]:
+    return [json.loads(name.removeprefix(prefix)) for name in sorted(sums) if name.startswith(prefix)]
+
+
+def _as_arrays(outputs: tuple[Any, Any]) -> EvalPrediction:
+    return EvalPrediction(*tree_map_only(Tensor, Tensor.numpy, outputs))
+
+
+def _checked(metrics: Any) -> dict[str, Any]:
+    """Return the result of `compute_metrics` as JSON values."""
+
+    def plain(value: Any) -> Any:
+        if not hasattr(value, "tolist"):
+            raise UserError(f"compute_metrics returns a {type(value).__name__} as a value; return numbers by name")
+        return value.tolist()
+
+    if not isinstance(metrics, Mapping):
+        raise UserError(f"compute_metrics returns {metrics!r:.60}; return a dict of numbers, such as {{'f1': 0.9}}")
+    values: dict[str, Any] = json.loads(json.dumps({str(name): each for name, each in metrics.items()}, default=plain))
+    return values

@@ -1,0 +1,69 @@
+"""Metrics, predictions and callbacks on several stages and pipelines; see tests/helpers/evaluation_script.py."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch.testing import assert_close
+from torch.utils._pytree import tree_map
+
+from tests.conftest import thorough
+from tests.helpers import evaluation_script
+from tests.helpers.evaluation_script import HELD_OUT, OTHER, T5_INPUTS, assert_predicts, make_t5, plain_metrics
+from tests.helpers.heturun_jobs import heturun
+from tests.helpers.own_loop import Tagger, count_tokens, make_model, pad, token_loss
+
+pytestmark = pytest.mark.forkable
+
+
+def results(folder, scenario, flags="", *launcher_flags, layout="2x2", ranks=None):
+    size = int(layout[0]) * int(layout[2])
+    script = (sys.executable, evaluation_script.__file__, scenario, "--placement", layout, "--device", "cpu")
+    done = heturun("-w", str(size), *launcher_flags, *script, *flags.split(), cwd=folder)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return [torch.load(folder / f"rank-{rank}.pt", weights_only=False) for rank in ranks or range(size)]
+
+
+def exported(folder):
+    model = Tagger()
+    model.load_state_dict(load_file(folder / "model.safetensors"))
+    return model
+
+
+def test_an_own_loop_evaluates_predicts_and_saves_inside_a_pass(tmp_path):
+    ranks = results(tmp_path, "own_loop")
+    model, first = exported(tmp_path), make_model()
+    batches = [ranks[0]["first"], ranks[2]["first"]]
+    (sum(token_loss(first, each) * count_tokens(each) for each in batches) / sum(map(count_tokens, batches))).backward()
+    expected = {
+        **plain_metrics(model, HELD_OUT, ""),
+        **plain_metrics(model, HELD_OUT, "eval_held_"),
+        **plain_metrics(model, OTHER, "eval_other_"),
+    }
+    for rank in ranks:
+        assert rank["norm"] == pytest.approx(torch.nn.utils.clip_grad_norm_(first.parameters(), 1e9).item(), rel=1e-5)
+        assert rank["metrics"] == pytest.approx(expected, abs=1e-5)
+        assert_predicts(rank["predictions"][0], model, HELD_OUT)
+        assert rank["predictions"][1:] == (None, {})
+        assert rank["again"] == rank["end"] == ranks[0]["end"]
+    for loss, logits, labels in (rank["forward"] for rank in ranks[2:]):
+        assert loss == pytest.approx(expected["loss"], abs=1e-5)
+        assert_predicts(logits, model, HELD_OUT)
+        assert torch.equal(labels, pad(HELD_OUT)["labels"])
+
+
+@thorough
+def test_outputs_of_early_stages_are_predicted_too(tmp_path):
+    with torch.no_grad():
+        expected = {
+            name: value
+            for name, value in make_t5().eval()(**T5_INPUTS).items()
+            if name not in ("cache", "past_key_values")
+        }
+    for rank in results(tmp_path, "early_outputs", layout="3x1"):
+        assert_close(tree_map(torch.tensor, rank["found"][0]), tuple(expected.values()))
+        assert_close({name: rank["chosen"][name] for name in expected}, expected)
+        assert "cut on data without labels" in rank["step"]
