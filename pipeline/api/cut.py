@@ -26,6 +26,7 @@ from pipeline.models.replay.trial import CPU, Conditions
 from pipeline.models.replay.units import check_is_module, named_state
 from pipeline.settings import Settings
 from pipeline.stage.state_dict import find_homes
+from pipeline.train.chunked_loss import max_logit_bytes
 from pipeline.train.plan import AMP, microbatch_size
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -88,6 +89,7 @@ def cut_for_run(
         threads=threads,
         conditions=trial_conditions(settings, world),
         microbatch_size=microbatch_size(settings),
+        max_logit_bytes=max_logit_bytes(settings, world.device),
     )
     stored = stored_weights(model, settings.init) if settings.init is not None and is_on_meta(model) else None
     return replay.cut(model, batches, loss=loss, stored=stored, options=options)

@@ -92,6 +92,8 @@ def _as_words(name: str, value: Any) -> list[str]:
     flag = _flag_named(name)
     value = _plain(value)
     takes_no_value = flag.convert is None or flag.const is not None
+    if value is False and flag.const == "on":
+        value = "off"
     if value is None or (takes_no_value and value is False):
         return []
     if takes_no_value and value is True:

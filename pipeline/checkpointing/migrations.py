@@ -90,6 +90,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "every_sample": False,
         "steps_set_length": False,
         "keep_every": 0,
+        "chunked_loss": "off",
     }
 )
 

@@ -26,6 +26,8 @@ from pipeline.datasets.seeding import seeded_for_loading
 from pipeline.errors import UserError
 from pipeline.models.labels import IGNORE_INDEX
 from pipeline.models.replay.batch import Loss, input_and_label
+from pipeline.models.replay.chunked_head import find_head
+from pipeline.models.replay.deferred_logits import deferring_logits
 from pipeline.models.replay.run import run_trial
 from pipeline.models.replay.trial import ON_CPU, Conditions, trial_of
 
@@ -116,7 +118,7 @@ def _observed_count(model: nn.Module, example: Mapping[str, Any], key: str, cond
     if not any(parameter.is_meta or is_lazy(parameter) for parameter in model.parameters()):
         batch = tree_map_only(Tensor, lambda tensor: tensor.to(conditions.device, copy=True), {**example, key: marked})
         try:
-            with seeded_for_loading(0), trial_of(model, None, conditions) as trial:
+            with seeded_for_loading(0), deferring_logits(find_head(model)), trial_of(model, None, conditions) as trial:
                 run_trial(trial, forward, batch)
         except Exception as error:  # `cut` reports a model that fails on the real labels, too
             logger.debug("the model fails on marked labels, so its class decides whether they are shifted: %r", error)

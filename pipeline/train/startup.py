@@ -39,6 +39,7 @@ from pipeline.sync.compression.activations import ActivationCodec
 from pipeline.sync.config import ReplicaConfig
 from pipeline.sync.registry import is_elastic
 from pipeline.train.checkpoint_manager import broadcast_resume_state
+from pipeline.train.chunked_loss import choose_chunked_loss
 from pipeline.train.data_check import check_same_data, stored_fingerprint
 from pipeline.train.legacy_arguments import drop_ignored_options, with_log_lines
 from pipeline.train.lr.large_batch import describe_large_batch, with_macrobatch
@@ -74,6 +75,7 @@ def prepare_run(settings: Settings, task: Task, world: World) -> tuple[Settings,
     check_synchroniser(settings, task.optimizer)
     with logging_rank(world.rank):
         settings, task = drop_ignored_options(settings), with_log_lines(task, settings)
+        choose_chunked_loss(settings, task.model)
         if resumes_own_checkpoint(os.environ, settings.checkpoint, settings.resume):
             settings = replace(settings, resume="")
         return with_macrobatch(settings, pipelines=world.num_pipelines), replace(task, model=with_all_ties(task.model))

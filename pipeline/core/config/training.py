@@ -192,5 +192,12 @@ class ComputeConfig(Config):
         "on", "let cuDNN time its convolution algorithms; off: the same choice in every run", choices=("on", "off")
     )
     recompute: bool = flag(False, "activation checkpointing: keep only a stage's inputs and recompute in the backward")
+    chunked_loss: str = flag(
+        "auto",
+        "compute a language model's head and cross-entropy in chunks, so that the logits are never whole; auto: if "
+        "memory is short",
+        choices=("auto", "on", "off"),
+        const="on",
+    )
     channels_last: bool = flag(False, "use the channels-last memory format", tasks=("resnet",))
     compile: bool = flag(False, "compile every stage with torch.compile")

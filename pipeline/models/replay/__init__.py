@@ -21,6 +21,7 @@ an event. Everything else (masks, positions, rotary tables) each stage computes 
     trace.py      one trial per mode finds the order of the units, and what connects them (`carried.py` for attributes)
     planner.py    derives the possible cuts, and the state of each block
     check.py      compares the stages with the whole model
+    chunked_head.py  decides whether the loss can be computed in chunks, which `deferred_logits.py` arranges
     meta.py       prepares a model that is built on the meta device
     cut.py        puts these together as a `LayeredModel`
 

@@ -18,6 +18,7 @@ from pipeline.models.boundary import Tensors
 from pipeline.models.forward_code import may_unfreeze_others
 from pipeline.models.modes import enter_training_mode, saved_modes
 from pipeline.models.replay.batch import BatchFormat, Loss
+from pipeline.models.replay.chunked_head import ChunkedHead
 from pipeline.models.replay.intercept import Compute, Unit, UnitSeeds
 from pipeline.models.replay.meta import Stored
 from pipeline.models.replay.outputs import with_recording
@@ -41,6 +42,7 @@ class Recipe:
         stored: the initial values of parameters, which are read when their block is built for training.
         example: the flat batch that was traced, under `conditions`.
         checks: whether the stages are to be compared with the whole model before they train.
+        head: whether the head and the loss are computed in chunks.
         cleanup: undoes what the stages have done to the modules, other than training them.
     """
 
@@ -53,6 +55,7 @@ class Recipe:
     example: Tensors
     conditions: Conditions
     checks: bool
+    head: ChunkedHead = field(default_factory=ChunkedHead)
     cleanup: ExitStack = field(default_factory=ExitStack)
     _instance: ContextVar[Instance | None] = field(default_factory=lambda: ContextVar("instance", default=None))
 
@@ -80,6 +83,13 @@ class Recipe:
         instance.read_weights(index)
         return ReplayBlock(instance, index)
 
+    def chunk_loss(self) -> str | None:
+        """Compute the head and the loss in chunks from now on, or return why not. Call it before stages are built."""
+        if self._inspected.is_compiled:
+            self.head.path, self.head.obstacle = None, "the model or the loss function is compiled"
+        self.head.switch_on(self.module(), self.loss, self.batches, self.conditions)
+        return self.head.obstacle
+
     @cached_property
     def _inspected(self) -> Instance:
         return Instance(self, self.module())
@@ -89,7 +99,7 @@ class Recipe:
         """1 if the model trains on a single sample, else 2. Read it before a stage is built in place."""
         with suppress(Exception), trial_of(self.module(), self.loss, self.conditions) as trial:
             batch = self.batches.unflatten(trial.on_device(self.batches.sample(1)))
-            with without_collectives(self.plan.is_traced):
+            with without_collectives(self.plan.is_traced), self.head.deferring(trial.model):
                 run_trial(trial, self.loss, batch)
             return 1
         return 2
@@ -335,7 +345,8 @@ class Segment:
         """Return the next stage's inputs, or the loss and the metrics; see `Run`."""
         instance, recipe = self.instance, self.instance.recipe
         instance.before_forward()
-        with self._redirect():
+        is_last = self._blocks.stop == len(instance.plan.starts)
+        with self._redirect(), recipe.head.deferring(instance.model) if is_last else nullcontext():
             if self._shell is None:
                 batch, loss = recipe.batches.unflatten(inputs), with_recording(recipe.loss)
                 if instance.is_compiled and self._compute is _plainly:
@@ -366,7 +377,7 @@ def fused(blocks: Sequence[nn.Module], wrap: Callable[[nn.Module], Callable[...,
     instance, indices = replayed[0]._replay_instance, range(replayed[0]._replay_index, replayed[-1]._replay_index + 1)
     for path in (path for index in indices for path in instance.plan.contents[index].units) if wrap else ():
         unit = instance.interceptor.units[path]
-        unit.call = wrap(unit.module)  # type: ignore[misc]
+        unit.call = unit.module if instance.recipe.head.is_in(unit) else wrap(unit.module)  # type: ignore[misc]
     state = (
         each.device for each in (*replayed[0].parameters(), *replayed[0].buffers()) if not isinstance(each, Released)
     )

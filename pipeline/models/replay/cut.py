@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -23,6 +24,7 @@ from pipeline.models.modes import enter_training_mode, saved_modes
 from pipeline.models.replay.batch import BatchFormat, Loss, default_loss, loss_and_metrics
 from pipeline.models.replay.blocks import Recipe
 from pipeline.models.replay.check import check_copy_is_private, check_cut
+from pipeline.models.replay.chunked_head import ChunkedHead, whole_logit_bytes
 from pipeline.models.replay.meta import Stored, fill_buffers, first_on_meta
 from pipeline.models.replay.plan import Plan
 from pipeline.models.replay.planner import empty_plan, make_plan, single_block
@@ -50,6 +52,7 @@ class CutOptions:
         checks_now: for a copy: compare it with the original here, and also in stages if `partition_unknown`.
         threads: whether the workers will be threads of this process.
         microbatch_size: that of a real batch, which is tried if the model fails on the small example.
+        max_logit_bytes: chunk the loss from the first trial on, if the example's logits would need this much.
     """
 
     in_place: bool = False
@@ -62,6 +65,7 @@ class CutOptions:
     threads: bool = False
     conditions: Conditions = ON_CPU
     microbatch_size: int | None = None
+    max_logit_bytes: float = math.inf
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -144,7 +148,10 @@ def cut(
         fill_buffers(template, stored)
     if not options.in_place:
         enter_training_mode(template)
-    result = _cut(template, batches, loss, stored or {}, options)
+    head = ChunkedHead()
+    if whole_logit_bytes(template, batches.example) >= options.max_logit_bytes:
+        head.switch_on(template, loss, batches, options.conditions)
+    result = _cut(template, batches, loss, stored or {}, head, options)
     if options.check and options.checks_now and not options.in_place:
         _check_copy(result.recipe, model, options)
     _warn_of_second_calls(result)
@@ -160,13 +167,20 @@ def _with_ties_as_in_stages(model: CutModel) -> CutModel:
     return model if blocks is None else replace(model, ties=with_all_ties(blocks).ties)
 
 
-def _cut(template: nn.Module, batches: BatchFormat, loss: Loss, stored: Stored, options: CutOptions) -> CutModel:
+def _cut(
+    template: nn.Module, batches: BatchFormat, loss: Loss, stored: Stored, head: ChunkedHead, options: CutOptions
+) -> CutModel:
     name = type(template).__name__
 
     def plan_of(example: Tensors, conditions: Conditions) -> Plan:
         model = template if options.in_place else copy_modules(template)
         plan = empty_plan(model, levels=options.levels) if options.split else single_block(model)
-        with trial_of(model, loss, conditions) as trial, seeded(0), without_collectives(options.split):
+        with (
+            head.deferring(model),
+            trial_of(model, loss, conditions) as trial,
+            seeded(0),
+            without_collectives(options.split),
+        ):
             if options.split:
                 make_plan(plan, trial, batches, loss, example, evaluates=options.evaluates)
             else:
@@ -187,12 +201,12 @@ def _cut(template: nn.Module, batches: BatchFormat, loss: Loss, stored: Stored, 
         plan, example, conditions = single_block(template), batches.example, options.conditions
     recipe = Recipe(
         template=template, in_place=options.in_place, plan=plan, batches=batches, loss=loss, stored=stored,
-        example=example, conditions=conditions, checks=options.check,
+        example=example, conditions=conditions, checks=options.check, head=head,
     )  # fmt: skip
     first_units = {position: path for path, position in plan.positions.items() if plan.is_traced}
     names = [first_units.get(start, "model") for start in plan.starts]
     blocks = tuple(Block(name, "", partial(recipe.build, index)) for index, name in enumerate(names))
-    again = partial(_cut, template, batches, loss, stored)
+    again = partial(_cut, template, batches, loss, stored, head)
 
     @cache
     def in_blocks() -> CutModel | None:

@@ -1,0 +1,44 @@
+"""--chunked-loss: when a run computes its head and its loss in chunks."""
+
+from __future__ import annotations
+
+import math
+
+import torch
+from torch import nn
+
+from pipeline.cluster.cpu_limits import host_memory
+from pipeline.core.config.training import ComputeConfig
+from pipeline.core.log import get_logger
+from pipeline.models.layered import LayeredModel
+from pipeline.models.replay.cut import CutModel
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+
+def max_logit_bytes(settings: ComputeConfig, device: torch.device) -> float:
+    """Return the size from which the logits of the start-up's example are chunked, before memory is estimated."""
+    if settings.chunked_loss != "auto":
+        return 0 if settings.chunked_loss == "on" else math.inf
+    return (torch.cuda.get_device_properties(device).total_memory if device.type == "cuda" else host_memory()) / 2
+
+
+def choose_chunked_loss(settings: ComputeConfig, model: LayeredModel, *, is_short: bool = False) -> bool:
+    """Chunk the loss if the option says so, or leaves it open and memory `is_short`; return whether it is chunked."""
+    is_given = settings.chunked_loss == "on"
+    has_begun = isinstance(model, CutModel) and model.recipe.head.path is not None
+    is_needed = is_short and settings.chunked_loss == "auto" and _has_embeddings(model)
+    if not (is_given or has_begun or is_needed):
+        return False
+    obstacle = model.recipe.chunk_loss() if isinstance(model, CutModel) else f"{model.name} is given as blocks"
+    if obstacle is None:
+        logger.info("the head and the loss are computed in chunks" + ("" if is_given else ", since memory is short"))
+    elif is_given:
+        logger.warning(f"warning: --chunked-loss has no effect, and the logits stay whole: {obstacle}")
+    return obstacle is None
+
+
+def _has_embeddings(model: LayeredModel) -> bool:
+    """Whether this may be a language model; the logits of a classifier are too small to matter."""
+    modules = model.recipe.template.modules() if isinstance(model, CutModel) else ()
+    return any(isinstance(each, nn.Embedding) for each in modules)
