@@ -15,13 +15,13 @@ from pathlib import Path
 from pipeline.checkpointing.resume import table_as_markdown
 from pipeline.cli import flags_as_markdown
 from pipeline.compat.chocosgd.architectures import DATA, NETWORKS
+from pipeline.core.config.optimizer import OPTIMIZERS
 from pipeline.core.options.hetero_presets import PROFILES
 from pipeline.core.registry import as_markdown
 from pipeline.core.topologies.registry import TOPOLOGIES
 from pipeline.datasets.registry import DATASETS, datasets_as_markdown
 from pipeline.models.registry import MODELS
 from pipeline.schedules.orders import SCHEDULES
-from pipeline.stage.optim.registry import OPTIMIZERS
 from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.registry import SYNCHRONISERS
 
@@ -80,7 +80,7 @@ def schedules_as_markdown() -> str:
 
 def optimisers_as_markdown() -> str:
     """Return the table of the values of --optimizer."""
-    rows = (f"| `{name}` | {description} |" for name, description in OPTIMIZERS.items())
+    rows = (f"| `{name}` | {entry.help} |" for name, entry in OPTIMIZERS.items())
     return "\n".join(["| `--optimizer` | update rule |", "|---|---|", *rows])
 
 

@@ -102,7 +102,7 @@ FIT_DEFAULTS: Mapping[str, Any] = {
 def fit_settings(given: Mapping[str, Any]) -> Settings:
     """Return the settings of `heturun.fit` with these options; AdamW has torch's defaults, and nothing else decays."""
     values = {**FIT_DEFAULTS, "steps_set_length": "max_steps" in given and "epochs" not in given, **given}
-    is_adamw = values["optimizer"] in ("adamw", "muon")
+    is_adamw = values["optimizer"] in ("adamw", "adamw8bit", "muon")
     of_optimizer: dict[str, Any] = {"weight_decay": 0.01, "adam_eps": 1e-8} if is_adamw else {"weight_decay": 0.0}
     return Settings(task=FIT, **{**of_optimizer, **values})
 

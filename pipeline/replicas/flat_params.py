@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import reduce
 from itertools import accumulate
 
@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from pipeline.stage.optim.gradient_stash import GradientStash
+from pipeline.stage.optim.rounding import DROPPED_BITS, round_into, rounding_seed
 from pipeline.stage.optim.state import momenta
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import averaged_homes, floating_buffers
@@ -21,6 +22,9 @@ from pipeline.sync.protocol import Part
 
 class StageVector:
     """Reads and writes a stage's newest weights as a vector, (n,), in the widest dtype of the weights.
+
+    For 16-bit weights it is float32, and is rounded stochastically when it is written. Otherwise means, outer steps and
+    servers would drop the small differences that replicas have learnt.
 
     Frozen parameters are left out, since they stay equal on all replicas.
 
@@ -40,7 +44,7 @@ class StageVector:
         self._statistics = averaged_homes(stage.modules) if buffers else []
         flats = stage.weights.newest.flats
         self._sizes = {dtype: flat.numel() for dtype, flat in flats.items()}
-        self._dtype = reduce(torch.promote_types, flats, torch.float32 if len(flats) != 1 else next(iter(flats)))
+        self._dtype = reduce(torch.promote_types, flats, torch.float32)
 
     @property
     def size(self) -> int:
@@ -65,11 +69,19 @@ class StageVector:
             part.copy_(live.flatten())
 
     @torch.no_grad()
-    def write(self, x: Tensor) -> None:
-        """Replace the vector with `x`; micro-batches in flight keep the weights that they ran with."""
+    def write(self, x: Tensor, *, alike: bool = False) -> None:
+        """Replace the vector with `x`; micro-batches in flight keep the weights that they ran with.
+
+        Args:
+            alike: round by `x` alone, so that replicas become equal however many updates each has made.
+        """
         self._stage.make_writable()
-        for live, part in self._pairs(x):
-            live.copy_(part.view_as(live))
+        for live, part, name in self._named_pairs(x):
+            if name is None:
+                live.copy_(part.view_as(live))
+            else:
+                occasion = int(part.view(torch.int32).sum(dtype=torch.int32)) if alike else self._stage.update_seed
+                round_into(live, part, rounding_seed(name, occasion))
 
     @torch.no_grad()
     def receive(self, x: Tensor, wait: Callable[[int], object]) -> None:
@@ -80,11 +92,12 @@ class StageVector:
         """
         self._stage.make_writable()
         weights = self._stage.weights
-        leaves, flats = weights.newest.leaves, {x.dtype: x}
+        (flat,), seed = weights.newest.flats.values(), self._stage.update_seed
 
         def replace(slots: Collection[int]) -> None:
-            for slot in slots:
-                leaves[slot].data.copy_(weights.slots[slot].view(flats))
+            for slot in (weights.slots[number] for number in slots):
+                span = slice(slot.offset, slot.offset + slot.size)
+                round_into(flat[span], x[span], rounding_seed(slot.name, seed))
 
         weights.pending = wait
         weights.change(replace)
@@ -93,13 +106,16 @@ class StageVector:
     def add(self, delta: Tensor) -> None:
         """Add `delta`, (n,), to the vector."""
         self._stage.make_writable()
-        for live, part in self._pairs(delta):
-            live.add_(part.view_as(live).to(live.dtype))
+        for live, part, name in self._named_pairs(delta):
+            if name is None:
+                live.add_(part.view_as(live).to(live.dtype))
+            else:
+                round_into(live, part + live, rounding_seed(name, self._stage.update_seed))
 
     def flat_weights(self) -> Tensor:
-        """Return the weights alone, (weights,), for immediate reading: a live view if they have one dtype."""
-        flats = list(self._stage.weights.newest.flats.values())
-        return flats[0] if len(flats) == 1 else torch.cat([flat.to(self._dtype) for flat in flats] or [self.empty()])
+        """Return the weights alone, (weights,), for immediate reading: a live view if they have the vector's dtype."""
+        flats = [flat.to(self._dtype) for flat in self._stage.weights.newest.flats.values()]
+        return flats[0] if len(flats) == 1 else torch.cat(flats or [self.empty()])
 
     @property
     def is_one_buffer(self) -> bool:
@@ -157,6 +173,16 @@ class StageVector:
 
     def _extras(self) -> list[Tensor]:
         return [*self._stashed(), *self._state(), *floating_buffers(self._statistics)]
+
+    def _named_pairs(self, x: Tensor) -> Iterator[tuple[Tensor, Tensor, str | None]]:
+        """Yield `_pairs`; those of 16-bit weights by parameter, with its name, to round alike in any partition."""
+        for number, (live, part) in enumerate(self._pairs(x)):
+            if number >= len(self._sizes) or live.dtype not in DROPPED_BITS:
+                yield live, part, None
+                continue
+            for slot in (slot for slot in self._stage.weights.slots if slot.dtype == live.dtype):
+                span = slice(slot.offset, slot.offset + slot.size)
+                yield live[span], part[span], slot.name
 
     def _pairs(self, x: Tensor) -> list[tuple[Tensor, Tensor]]:
         """Pair each live tensor with its slice of `x`."""

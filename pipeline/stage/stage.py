@@ -35,6 +35,7 @@ from pipeline.stage.blocks import BlockModule, StageOptions, compiler, deferred_
 from pipeline.stage.chunk import Chunk, InFlight
 from pipeline.stage.optim.base import OptimizerFactory, ParamGroups
 from pipeline.stage.optim.bound import BoundOptimizer, OptimizerBinder
+from pipeline.stage.optim.float32_step import step_in_float32, steps_in_float32
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import fill_missing, momenta, reset, state_keys
 from pipeline.stage.optim.unwrapped_step import build_optimizer
@@ -47,6 +48,8 @@ from pipeline.stage.weights import Version, Weights, parameter_refs
 from pipeline.transport.protocol import Tensors
 
 __all__ = ["BlockModule", "Chunk", "OptimizerFactory", "ParamGroups", "Stage", "StageOptions"]
+
+OPTIMIZER_PART = -1  # stands for a user's optimiser among the numbers of the blocks
 
 
 @dataclass
@@ -149,6 +152,12 @@ class Stage:
         self.optimizer = build_optimizer(
             factory, [group | {"params": [leaves[i] for i in group["slots"]]} for group in self._groups]
         )
+        self._widened = {  # slot -> the number of its group
+            slot: number
+            for number, group in enumerate(self._groups)
+            for slot in group["slots"]
+            if steps_in_float32(self.optimizer, leaves[slot])
+        }
         self._states: list[dict[str, Any]] = [{} for _ in leaves]  # one per slot, common to all versions
         self._leaves_of: dict[int, list[list[nn.Parameter]]] = {}
         self._register_version(self.weights.newest)
@@ -428,11 +437,17 @@ class Stage:
         self.make_writable()
         if self.user_optimizer is None:
             self._step_built_in(learning_rate)
-        else:
-            self.user_optimizer.step(learning_rate)
+        else:  # it may draw random numbers, which must be the same on all replicas
+            seed = draw(self.update_seed, self.chunks[0].blocks[0].index)
+            self._seeded.call(OPTIMIZER_PART, seed, self.user_optimizer.step, learning_rate)
         self.weights.forget_gradients()
         self._commit_statistics()
         self.updates += 1
+
+    @property
+    def update_seed(self) -> int:
+        """The seed of the next update, which replicas in lockstep and resumed runs share."""
+        return draw(self.options.seed, self.updates)
 
     def _step_built_in(self, learning_rate: float) -> None:
         weights = self.weights
@@ -440,17 +455,22 @@ class Stage:
         for group in self.optimizer.param_groups:
             group["lr"] = learning_rate
         if weights.pending is None:
-            self._step(leaves, gradients, range(len(leaves)))
+            self._step(leaves, gradients, self.update_seed, range(len(leaves)))
         else:  # the gradients are still arriving from servers: the next forward steps each block as it reaches it
-            weights.change(partial(self._step, leaves, gradients))
+            weights.change(partial(self._step, leaves, gradients, self.update_seed))
 
-    def _step(self, leaves: Sequence[Tensor], gradients: Sequence[Tensor | None], slots: Collection[int]) -> None:
+    def _step(
+        self, leaves: Sequence[Tensor], gradients: Sequence[Tensor | None], seed: int, slots: Collection[int]
+    ) -> None:
         """Step the parameters in `slots`; the optimiser skips the others, since their `grad` is None."""
         for slot in slots:
-            leaves[slot].grad = gradients[slot]
+            leaves[slot].grad = None if slot in self._widened else gradients[slot]
         self.optimizer.step()
         for slot in slots:
             leaves[slot].grad = None
+            if slot in self._widened and (gradient := gradients[slot]) is not None:
+                group, name = self.optimizer.param_groups[self._widened[slot]], self.weights.slots[slot].name
+                step_in_float32(self.optimizer, group, name, leaves[slot], gradient, seed)
 
     def _check_still_frozen(self) -> None:
         """Reject a gradient for a parameter that was frozen at the start, and so is neither optimised nor synced."""

@@ -261,6 +261,8 @@ class AveragingConfig(ReplicaConfig):
             raise UserError(
                 f"--sync-momentum {policy} with --overlap-sync: averages come at any time; leave one of them out"
             )
+        if policy != "keep" and self.optimizer == "adamw8bit":
+            raise UserError(f"--sync-momentum {policy} cannot rewrite the 8-bit moments of adamw8bit; leave it out")
         if policy == "quasi-global":
             if self.optimizer != "sgd" or not self.momentum:
                 raise UserError("--sync-momentum quasi-global needs --optimizer sgd and a --momentum")

@@ -7,6 +7,7 @@ from math import inf
 from types import MappingProxyType
 from typing import Any
 
+from pipeline.core.config.optimizer import OPTIMIZERS
 from pipeline.errors import UserError
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.config import AveragingConfig, CompressionConfig, SyncConfig
@@ -25,19 +26,6 @@ from pipeline.sync.registry import momentum_order, resolve_local_steps
 
 REFERENCE_WAVE = 10  # SDPipe's number of updates between two pulls
 NO_RULES: Mapping[str, Any] = MappingProxyType({})
-OPTIMIZER_KEYS: Mapping[str, tuple[str, ...]] = MappingProxyType(  # per-weight state keys
-    {
-        "sgd": ("momentum_buffer",),
-        "lbsgd": ("momentum_buffer",),
-        "lars": ("velocity",),
-        "adamw": ("exp_avg", "exp_avg_sq", "step"),
-        "lamb": ("exp_avg", "exp_avg_sq", "step"),
-        "adam": ("exp_avg", "exp_avg_sq", "step"),
-        "rmsprop": ("square_avg", "step"),
-        "adagrad": ("sum",),
-        "signum": ("momentum_buffer",),
-    }
-)
 
 
 def allreduce(settings: SyncConfig) -> BaseSynchroniser:
@@ -102,7 +90,8 @@ def dist_sync(settings: SyncConfig) -> BaseSynchroniser:
 
 def dist_async(settings: SyncConfig) -> BaseSynchroniser:
     """Build the asynchronous parameter-server worker; the configured optimiser runs on the servers."""
-    if settings.optimizer not in OPTIMIZER_KEYS:
+    state = OPTIMIZERS[settings.optimizer].server_state if settings.optimizer in OPTIMIZERS else None
+    if state is None:
         raise UserError(f"--optimizer {settings.optimizer} cannot run on parameter servers; choose --sync dist_sync")
     optimizer = {
         "name": settings.optimizer,
@@ -115,7 +104,7 @@ def dist_async(settings: SyncConfig) -> BaseSynchroniser:
         "warmup_strategy": settings.warmup_strategy,
     }
     layer_wise = settings.optimizer in ("lars", "lamb") or settings.warmup_strategy == "lars"
-    keys = (*OPTIMIZER_KEYS[settings.optimizer], *([SQUARES] if settings.async_rule == "dc-asgd-adaptive" else []))
+    keys = (*state, *([SQUARES] if settings.async_rule == "dc-asgd-adaptive" else []))
     rules = {
         "async": settings.async_rule,
         "optimizer": optimizer,

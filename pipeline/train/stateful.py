@@ -32,7 +32,7 @@ from pipeline.replicas.flat_params import StageVector
 from pipeline.stage.executor import Executor
 from pipeline.stage.lagged_norm import LaggedNorm
 from pipeline.stage.optim.loss_scaler import LossScaler
-from pipeline.stage.optim.state import allocate_state, state_keys
+from pipeline.stage.optim.state import allocate_state, built_in_state, state_keys
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import Home
 from pipeline.stage.weights import parameter_refs
@@ -261,7 +261,10 @@ class OptimizerState:
             parameter, _, key = name.removeprefix("optim.").rpartition(".")
             if self.accepts(kind_of(name)) and parameter in parameters:
                 leaf, group = self._stage.leaf_and_group(parameters[parameter])
-                target[name] = allocate_state(key, shape, leaf, group)
+                if self._keys is None:
+                    target[name] = allocate_state(key, shape, leaf, group)
+                else:
+                    target[name] = built_in_state(self._stage.optimizer, key, leaf, group)
         return target
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
@@ -412,7 +415,7 @@ class StageReplicaState:
 
     def write(self, x: Tensor) -> None:
         with self._guard:
-            StageVector(self._stage, buffers=True).write(x)
+            StageVector(self._stage, buffers=True).write(x, alike=True)
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         with self._guard:

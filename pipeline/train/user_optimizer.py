@@ -1,8 +1,9 @@
 """A user's optimiser in a run, given as an object or by `--optimizer FILE.py:NAME`: its checks and its stored state.
 
-    optim.<parameter>.<key>            a state tensor, as for the built-in optimisers
-    optim.<parameter>.<key>-<dtype>    one whose dtype is not the usual one
-    optim.<parameter>.values-json      the parameter's other state, such as a step count that is an int, as UTF-8
+    optim.<parameter>.<key>                        a state tensor, as for the built-in optimisers
+    optim.<parameter>.<key>-<dtype>                one whose dtype is not the usual one
+    optim.<parameter>.<key>-<dtype>-<attribute>    a part of a quantised one, such as torchao's codes and scales
+    optim.<parameter>.values-json                  the other state, such as a step count that is an int, as UTF-8
 
 Only tensors are stored by every stage, which is why the last is one. The groups' options are values.
 """
@@ -16,15 +17,18 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from pipeline.core.log import get_logger
 from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel
+from pipeline.models.tensor_subclasses import describe_wrapper, inner_tensors, is_wrapper, rebuild_wrapper
 from pipeline.settings import Settings
 from pipeline.stage.json_state import decode, dtype_name, dtype_named, encode
 from pipeline.stage.optim.base import OptimizerFactory
 from pipeline.stage.optim.bound import MEMBER_LISTS, BoundOptimizer, OptimizerBinder
-from pipeline.stage.optim.checks import check_independent_updates
+from pipeline.stage.optim.checks import check_independent_updates, loses_small_updates
 from pipeline.stage.optim.plugin import PluginOptimizer
+from pipeline.stage.optim.rounding import DROPPED_BITS
 from pipeline.stage.optim.state import STEP, allocate_state
 from pipeline.stage.optim.user import UserOptimizer, describe
 from pipeline.stage.rng import GENERATOR_LOCK
@@ -33,7 +37,10 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.train.lr.schedules import make_optimizer_factory
 
+logger = get_logger(__name__)
+
 VALUES = "values-json"
+WRAPPERS = "tensor subclasses"  # among those values: key -> the description of a quantised tensor
 RESETTABLE = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop)  # their state starts at zero
 
 
@@ -54,7 +61,8 @@ def check_synchroniser(settings: Settings, user: UserOptimizer | None) -> None:
             "built-in --optimizer"
         )
     resettable = user is not None and isinstance(user.optimizer, RESETTABLE)
-    if settings.sync_momentum == "quasi-global" or (settings.sync_momentum == "reset" and not resettable):
+    quantised = user is not None and type(user.optimizer).__module__.startswith(("bitsandbytes.", "torchao."))
+    if {"quasi-global": True, "reset": not resettable, "average": quantised}.get(settings.sync_momentum):
         raise UserError(
             f"--sync-momentum {settings.sync_momentum} cannot rewrite the state of {name}; leave it out, or choose "
             "the built-in --optimizer sgd"
@@ -76,6 +84,22 @@ def check_splittable(bound: BoundOptimizer | None, *, workers: int) -> None:
     if bound is not None and workers > 1:
         with GENERATOR_LOCK:
             check_independent_updates(bound.optimizer)
+
+
+def warn_of_lost_updates(bound: BoundOptimizer | None, weights: Weights) -> None:
+    """Warn if a user's optimiser trains 16-bit weights, and rounds their small updates away."""
+    if bound is None:
+        return
+    slots = [weights.slots[slot] for slot in bound.groups() if weights.parameters[slot].requires_grad]
+    narrow = next((slot for slot in slots if slot.dtype in DROPPED_BITS), None)
+    with GENERATOR_LOCK:
+        if narrow is None or not loses_small_updates(bound.optimizer, narrow.dtype, weights.device):
+            return
+    logger.warning(
+        f"warning: {narrow.name} is {dtype_name(narrow.dtype)}, so {type(bound.optimizer).__name__} loses every update "
+        f"below about {torch.finfo(narrow.dtype).eps / 4:.2%} of a weight; choose a built-in optimiser such as "
+        'optimizer="adamw", or one with stochastic rounding, or load the model in float32 and give --amp bf16'
+    )
 
 
 def check_same_optimizer(states: Mapping[str, Any], user: UserOptimizer | None, *, folder: str) -> None:
@@ -110,9 +134,13 @@ class UserOptimizerState:
     def tensors(self) -> dict[str, Tensor]:
         found, leaves = {}, self._weights.newest.leaves
         for slot, leaf, state in zip(self._weights.slots, leaves, self._bound.states(), strict=True):
-            others = {}
+            others: dict[Any, Any] = {}
             for key, value in state.items():
-                if isinstance(value, Tensor) and isinstance(key, str) and key.isidentifier():
+                if is_wrapper(value):
+                    others.setdefault(WRAPPERS, {})[key] = describe_wrapper(value)
+                    for attribute, inner in inner_tensors(value).items():
+                        found[f"optim.{slot.name}.{key}-{dtype_name(inner.dtype)}-{attribute}"] = inner
+                elif isinstance(value, Tensor) and isinstance(key, str) and key.isidentifier():
                     usual = value.dtype == (torch.float32 if key == STEP else leaf.dtype)
                     found[f"optim.{slot.name}.{key}" + ("" if usual else f"-{dtype_name(value.dtype)}")] = value
                 else:
@@ -151,6 +179,8 @@ class UserOptimizerState:
                 continue
             if entry == VALUES:
                 targets[name] = torch.zeros(shape, dtype=torch.uint8)
+            elif entry.count("-") == 2:
+                targets[name] = torch.zeros(shape, dtype=dtype_named(entry.split("-")[1]), device=leaves[slot].device)
             else:
                 key, _, dtype = entry.partition("-")
                 target = allocate_state(key, shape, leaves[slot], groups[slot])
@@ -166,8 +196,13 @@ class UserOptimizerState:
             state = states[self._weights.slot_of[parameter]]
             if entry == VALUES:
                 state.update(decode(json.loads(tensor.numpy().tobytes()), device=device))
+            elif entry.count("-") == 2:
+                key, _, attribute = entry.split("-")
+                state.setdefault(key, {})[attribute] = tensor
             else:
                 state[entry.partition("-")[0]] = tensor
+        for state in states:
+            state.update({key: rebuild_wrapper(each, state[key]) for key, each in state.pop(WRAPPERS, {}).items()})
         if values:
             stored = decode(values["groups"], like=self._options(), device=device)
             for group, options in zip(self._optimizer.param_groups, stored, strict=False):

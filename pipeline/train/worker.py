@@ -62,7 +62,7 @@ from pipeline.train.stateful import (
     UpdatesState,
     WeightsState,
 )
-from pipeline.train.user_optimizer import UserOptimizerState, check_splittable, choose_optimizer
+from pipeline.train.user_optimizer import UserOptimizerState, check_splittable, choose_optimizer, warn_of_lost_updates
 from pipeline.train.validation import run_interruptible_validation, run_validation, validation_hooks
 from pipeline.transport import device_waiter
 from pipeline.transport.protocol import Transport
@@ -313,6 +313,8 @@ class Worker(ABC):
             options=options,
         )
         check_splittable(stage.user_optimizer, workers=spec.workers)
+        if self.world.pipeline == 0:
+            warn_of_lost_updates(stage.user_optimizer, stage.weights)
         if stage.weights.views and settings.synchroniser in SERVED:
             view, base = (stage.weights.slots[slot].name for slot in next(iter(stage.weights.views.items())))
             raise UserError(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import pairwise
+from typing import NamedTuple
 
 from typing_extensions import override
 
@@ -27,6 +28,54 @@ SCHEDULES_BY_OPTION = {  # field -> the values of --lr-schedule that use it
 }
 
 
+class OptimizerEntry(NamedTuple):
+    """A value of `--optimizer`, which `stage/optim/factory.py` builds.
+
+    Attributes:
+        server_state: the keys of its state per weight; None if it cannot run on parameter servers.
+    """
+
+    help: str
+    server_state: tuple[str, ...] | None
+
+
+_MOMENTUM, _MOMENTS = ("momentum_buffer",), ("exp_avg", "exp_avg_sq", "step")
+OPTIMIZERS = {
+    "sgd": OptimizerEntry(
+        "SGD with momentum, or with Nesterov momentum under `--nesterov` (Sutskever et al., 2013)", _MOMENTUM
+    ),
+    "adamw": OptimizerEntry(
+        "Adam with decoupled weight decay (Loshchilov and Hutter, 2019); eps defaults to 1e-7, as in SDPipe", _MOMENTS
+    ),
+    "lars": OptimizerEntry(
+        "LARS (You et al., 2017): SGD with a layer-wise trust ratio, for large batches", ("velocity",)
+    ),
+    "lamb": OptimizerEntry(
+        "LAMB (You et al., 2020): Adam with a layer-wise trust ratio, for large batches; eps defaults to 1e-6", _MOMENTS
+    ),
+    "lbsgd": OptimizerEntry(
+        "MXNet's large-batch SGD: a learning-rate warm-up (Goyal et al., 2017), or layer-wise rates (You et al., "
+        "2017) under `--warmup-strategy lars`",
+        _MOMENTUM,
+    ),
+    "adam": OptimizerEntry(
+        "Adam (Kingma and Ba, 2015), with weight decay added to the gradient; eps defaults to 1e-8", _MOMENTS
+    ),
+    "rmsprop": OptimizerEntry(
+        "RMSprop (Tieleman and Hinton, 2012) with a smoothing constant of 0.9", ("square_avg", "step")
+    ),
+    "adagrad": OptimizerEntry("Adagrad (Duchi et al., 2011), as in MXNet", ("sum",)),
+    "signum": OptimizerEntry(
+        "Signum (Bernstein et al., 2018): steps by the sign of the momentum, as in MXNet", _MOMENTUM
+    ),
+    "muon": OptimizerEntry(
+        "Muon (Jordan et al., 2024) for hidden weight matrices, and `adamw` for all other parameters", None
+    ),
+    "adamw8bit": OptimizerEntry("`adamw` with 8-bit moments (Dettmers et al., 2022); needs bitsandbytes", None),
+}
+ADAM_LIKE = ("adamw", "lamb", "adam", "muon", "adamw8bit")
+
+
 @dataclass(frozen=True, kw_only=True)
 class OptimizerConfig(TrainingConfig):
     """The optimiser and its hyperparameters."""
@@ -35,7 +84,7 @@ class OptimizerConfig(TrainingConfig):
         "sgd",
         "optimiser",
         group="optimiser",
-        choices=("sgd", "adamw", "lars", "lamb", "lbsgd", "adam", "rmsprop", "adagrad", "signum", "muon"),
+        choices=tuple(OPTIMIZERS),
         plugin=True,
         task_defaults={"bert": "adamw"},
     )
@@ -50,19 +99,22 @@ class OptimizerConfig(TrainingConfig):
     nesterov: bool = flag(False, "use Nesterov momentum")
     adam_betas: tuple[float, float] = flag(
         (0.9, 0.999),
-        "decay rates of the two moments of adam, adamw, lamb and muon's AdamW",
+        "decay rates of the two moments of adam, adamw, adamw8bit, lamb and muon's AdamW",
         convert=parse_betas,
         metavar="B1,B2",
-        requires_optimizer=("adamw", "lamb", "adam", "muon"),
+        requires_optimizer=ADAM_LIKE,
     )
     adam_eps: float | None = flag(
         None,
-        "epsilon in the denominator of the update (default: adamw and muon 1e-7, lamb 1e-6, adam 1e-8)",
+        "epsilon in the denominator of the update (default: adamw, adamw8bit and muon 1e-7, lamb 1e-6, adam 1e-8)",
         gt=0,
-        requires_optimizer=("adamw", "lamb", "adam", "muon"),
+        requires_optimizer=ADAM_LIKE,
     )
     weight_decay: float = flag(
-        5e-4, "weight decay: decoupled for adamw, lamb and muon, else an L2 penalty", ge=0, task_defaults={"bert": 0.01}
+        5e-4,
+        "weight decay: decoupled for adamw, adamw8bit, lamb and muon, else an L2 penalty",
+        ge=0,
+        task_defaults={"bert": 0.01},
     )
     no_decay_norm_bias: bool = flag(False, "no weight decay on normalisation layers and biases")
     clip_grad_norm: float | None = flag(None, "clip the gradient to this L2 norm, taken over all stages", gt=0)
@@ -118,7 +170,7 @@ class LearningRateConfig(OptimizerConfig):
         0.0,
         "learning rate at the start of the warm-up",
         ge=0,
-        requires_optimizer=("sgd", "adamw", "lars", "lamb", "adam", "muon"),
+        requires_optimizer=("sgd", "adamw", "lars", "lamb", "adam", "muon", "adamw8bit"),
     )
     lr_milestones: tuple[int, ...] | None = flag(
         None,

@@ -13,6 +13,11 @@ ParamGroups = Iterable[Tensor] | Iterable[dict[str, Any]]
 OptimizerFactory = Callable[[ParamGroups], torch.optim.Optimizer]
 
 
+def state_dtype(weight: Tensor) -> torch.dtype:
+    """Return the dtype of a built-in optimiser's momenta: the weight's, but squared gradients underflow in float16."""
+    return torch.float32 if weight.dtype is torch.float16 else weight.dtype
+
+
 class ForeachOptimizer(torch.optim.Optimizer):
     """Updates all parameters that have a gradient, one group at a time; state tensors start at zero."""
 

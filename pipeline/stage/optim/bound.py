@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from pipeline.errors import UserError
+from pipeline.models.tensor_subclasses import is_wrapper, map_inner
 from pipeline.stage.optim.checks import needs_closure
 from pipeline.stage.optim.state import STEP
 from pipeline.stage.weights import Weights
@@ -76,7 +77,7 @@ class BoundOptimizer:
         weights = self._weights
         if self.lr_factors is not None:
             for group, factor in zip(self.optimizer.param_groups, self.lr_factors, strict=True):
-                group["lr"] = learning_rate * factor
+                set_rate(group, learning_rate * factor)
         weights.all_gradients()
         weights.reach()
         weights.lend_gradients()
@@ -122,6 +123,11 @@ class OptimizerBinder(Protocol):
     def bind(self, weights: Weights) -> BoundOptimizer: ...
 
 
+def set_rate(group: dict[str, Any], rate: float) -> None:
+    """Set a group's learning rate; a tensor stays one, as torchao's optimisers need."""
+    group["lr"] = torch.full_like(group["lr"], rate) if isinstance(group.get("lr"), Tensor) else rate
+
+
 def _placed(key: str, value: Any, leaf: Tensor, group: dict[str, Any]) -> Any:
     """Return a state entry on the device, and in the memory format, in which a step of `leaf` needs it."""
     if not isinstance(value, Tensor):
@@ -133,6 +139,8 @@ def _placed(key: str, value: Any, leaf: Tensor, group: dict[str, Any]) -> Any:
         )
     if key == STEP and not (group.get("fused") or group.get("capturable")):
         return value
+    if is_wrapper(value):
+        return value if value.device == leaf.device else map_inner(value, lambda inner: inner.to(leaf.device))
     if value.shape == leaf.shape and value.stride() != leaf.stride():
         return torch.empty_like(leaf.detach(), dtype=value.dtype).copy_(value)
     return value.to(leaf.device)

@@ -1,9 +1,11 @@
-"""Check that a user's optimiser can be split over stages, each of which steps it on its own parameters."""
+"""Check that a user's optimiser can be split over stages, and that it keeps small updates of 16-bit weights."""
 
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Mapping
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -18,6 +20,7 @@ from pipeline.stage.optim.copies import copy_optimizer
 
 PROBE_STEPS = 6  # step-size estimators such as Prodigy's need a few to respond
 PROBE_WIDTH = 4  # the largest dimension of a stand-in parameter
+PROBE_RATE, ROUNDING_STEPS = 1e-3, 16  # enough steps for a compensated sum to reach the last digit
 REMEDY = "choose one that updates each parameter by itself, such as AdamW"
 
 
@@ -78,6 +81,38 @@ def check_independent_updates(optimizer: Optimizer) -> None:
             f"{type(optimizer).__name__} needs all parameters at once (the update of one depends on the others), but "
             f"each stage has only its own; {REMEDY}, and clip with --clip-grad-norm"
         )
+
+
+def loses_small_updates(optimizer: Optimizer, dtype: torch.dtype, device: torch.device) -> bool:
+    """Return whether a copy leaves weights of `dtype` unchanged by steps of a quarter of their last digit.
+
+    Stochastic rounding, compensated sums and float32 copies all move them. The caller holds the generators' lock.
+    """
+    if type(optimizer).__module__.startswith(("torch.optim.", "bitsandbytes.")):
+        return True
+    eager = torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
+    try:
+        with without_hooks((_global_optimizer_pre_hooks, _global_optimizer_post_hooks)), eager, seeded(0):
+            largest = max(_steps(optimizer, torch.float32, device, PROBE_RATE))
+            return not any(_steps(optimizer, dtype, device, PROBE_RATE * torch.finfo(dtype).eps / 4 / largest))
+    except Exception:  # nothing shows that it keeps them
+        return True
+
+
+def _steps(optimizer: Optimizer, dtype: torch.dtype, device: torch.device, rate: float) -> list[float]:
+    """Step a copy on a stand-in whose values are 1.5, and return the largest change in each step."""
+    probe, _ = copy_optimizer(optimizer, None, fresh=True)
+    group = next(group for group in probe.param_groups if group["params"])
+    shape = [PROBE_WIDTH] * max(each.dim() for each in group["params"])
+    weight, changes = nn.Parameter(torch.full(shape, 1.5, dtype=dtype, device=device)), []
+    for each in probe.param_groups:
+        each["params"] = [weight] if each is group else []
+    group["lr"] = torch.tensor(rate) if isinstance(group["lr"], Tensor) else rate
+    for _ in range(ROUNDING_STEPS):
+        before, weight.grad = weight.detach().clone(), torch.ones_like(weight)
+        probe.step()
+        changes.append(float((weight.detach() - before).abs().max()))
+    return changes
 
 
 def _probe(optimizer: Optimizer, scale: float) -> list[Tensor]:

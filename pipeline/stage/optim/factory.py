@@ -1,4 +1,4 @@
-"""Build optimisers by name (`registry.py` describes them).
+"""Build optimisers by name (`OPTIMIZERS` in `core/config/optimizer.py` describes them).
 
     make_optimizer("sgd", learning_rate=0.1)(parameters)
 
@@ -16,6 +16,7 @@ import torch
 from typing_extensions import override
 
 from pipeline.errors import UserError
+from pipeline.stage.optim.adamw8bit import AdamW8bit
 from pipeline.stage.optim.base import OptimizerFactory
 from pipeline.stage.optim.lamb import Lamb
 from pipeline.stage.optim.lars import Lars, lbsgd_rates
@@ -73,6 +74,7 @@ def make_optimizer(
     lars = partial(Lars, lr=learning_rate, momentum=momentum, weight_decay=weight_decay)
     lamb = partial(Lamb, lr=learning_rate, betas=betas, weight_decay=weight_decay)
     muon = partial(MuonWithAdamW, lr=learning_rate, momentum=momentum, betas=betas, weight_decay=weight_decay)
+    adamw8bit = partial(AdamW8bit, lr=learning_rate, betas=betas, weight_decay=weight_decay)
     factories: dict[str, OptimizerFactory] = {
         "sgd": sgd,
         "adamw": partial(adamw, eps=1e-7 if eps is None else eps),
@@ -84,6 +86,7 @@ def make_optimizer(
         "adagrad": partial(Adagrad, lr=learning_rate, weight_decay=weight_decay),
         "signum": partial(SignMomentum, lr=learning_rate, momentum=momentum, weight_decay=weight_decay),
         "muon": partial(muon, eps=1e-7 if eps is None else eps, fused=fused, hidden=hidden),
+        "adamw8bit": partial(adamw8bit, eps=1e-7 if eps is None else eps),
     }
     if name not in factories:
         raise UserError(f"unknown optimizer {name!r}; choose from {', '.join(factories)}")

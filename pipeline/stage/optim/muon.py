@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from typing_extensions import override
 
+from pipeline.stage.optim.base import state_dtype
 from pipeline.stage.optim.unwrapped_step import build_optimizer
 
 MATRIX_MOMENTA, OTHER_MOMENTA = ("momentum_buffer",), ("exp_avg", "exp_avg_sq")
@@ -76,6 +77,6 @@ class MuonWithAdamW(Optimizer):
                 if keys[0] in state:
                     continue
                 state.clear()
-                state.update({key: torch.zeros_like(parameter) for key in keys})
+                state.update({key: torch.zeros_like(parameter, dtype=state_dtype(parameter)) for key in keys})
                 if keys is OTHER_MOMENTA:
                     state["step"] = torch.zeros((), dtype=torch.float32, device=parameter.device if fused else "cpu")

@@ -13,6 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from pipeline.stage.optim.adamw8bit import MOMENTS, SCALES, AdamW8bit
+from pipeline.stage.optim.base import state_dtype
 from pipeline.stage.optim.gradient_stash import GradientStash
 from pipeline.stage.optim.lamb import Lamb
 from pipeline.stage.optim.lars import VELOCITY, Lars
@@ -71,6 +73,8 @@ def state_keys(optimizer: torch.optim.Optimizer) -> frozenset[str] | None:
         return frozenset({STEP, "square_avg"})
     if isinstance(optimizer, MuonWithAdamW):  # a parameter has either Muon's keys or AdamW's
         return frozenset({STEP, *MATRIX_MOMENTA, *OTHER_MOMENTA})
+    if isinstance(optimizer, AdamW8bit):
+        return frozenset({STEP, *MOMENTS, *SCALES})
     if isinstance(optimizer, Lamb):
         return frozenset({STEP, "exp_avg", "exp_avg_sq"})
     if isinstance(optimizer, torch.optim.Adam | torch.optim.AdamW):
@@ -85,7 +89,16 @@ def max_momenta(optimizer: torch.optim.Optimizer) -> int:
     if isinstance(optimizer, MuonWithAdamW):
         return len(OTHER_MOMENTA)
     known = state_keys(optimizer)
-    return 1 if known is None else len(known - {STEP})
+    return 1 if known is None else len(known - {STEP, *SCALES})
+
+
+def built_in_state(optimizer: torch.optim.Optimizer, key: str, parameter: Tensor, group: Mapping[str, Any]) -> Tensor:
+    """Return the initial value of one of a built-in optimiser's `state_keys`."""
+    if isinstance(optimizer, AdamW8bit):
+        return optimizer.zeros(key, parameter)
+    if key == STEP:
+        return allocate_state(key, torch.Size(), parameter, group)
+    return torch.zeros_like(parameter.detach(), dtype=state_dtype(parameter))
 
 
 def allocate_state(key: str, shape: torch.Size, parameter: Tensor, group: Mapping[str, Any]) -> Tensor:

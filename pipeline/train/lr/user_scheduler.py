@@ -28,7 +28,7 @@ from pipeline.core.log import get_logger
 from pipeline.data.sampler import ENDLESS
 from pipeline.errors import UserError
 from pipeline.stage.json_state import decode, encode
-from pipeline.stage.optim.bound import BoundOptimizer
+from pipeline.stage.optim.bound import BoundOptimizer, set_rate
 from pipeline.train.plan import RunPlan, Task
 from pipeline.train.stateful import Stateful, ValuesOnly
 
@@ -143,7 +143,7 @@ class UserLRScheduler(ValuesOnly):
             vars(scheduler).update(zip(PLATEAU_FIELDS, fields, strict=True))
             if before != self._group_rates():
                 for group, rate in zip(self._optimizer.param_groups, before, strict=True):
-                    group["lr"] = rate
+                    set_rate(group, rate)
             scheduler.step(self._means(total)["loss"])
         after = self._group_rates()
         return "" if after == before else f"no better validation loss: the learning rate falls to {after[0]:g}"

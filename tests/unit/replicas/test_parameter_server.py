@@ -11,6 +11,7 @@ import torch
 from torch import Size, Tensor
 
 from pipeline.cli import parse_resnet
+from pipeline.core.config.optimizer import OPTIMIZERS
 from pipeline.core.peers import SERVERS, Group
 from pipeline.core.server_ring import ServerRing
 from pipeline.replicas.parameter_server import sharding
@@ -20,7 +21,6 @@ from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.optim.state import state_keys
 from pipeline.sync import make_synchroniser
 from pipeline.sync.comm_ops import AskServers, Average, CommGenerator, Join, Locate, ReplicaContext
-from pipeline.sync.factory import OPTIMIZER_KEYS
 from pipeline.sync.parameter_server.client import ParameterServerClient, cut, fan_out
 from pipeline.sync.protocol import BaseSynchroniser, Part
 
@@ -272,8 +272,8 @@ def test_server_optimiser_state_resumes_on_a_different_number_of_servers(name: s
 
 def test_declared_optimiser_state_keys_match_the_optimisers() -> None:
     leaf = torch.nn.Parameter(torch.ones(2))
-    for name, keys in OPTIMIZER_KEYS.items():
-        assert state_keys(make_optimizer(name, learning_rate=0.1)([leaf])) == set(keys)
+    for name, (_, keys) in OPTIMIZERS.items():
+        assert keys is None or state_keys(make_optimizer(name, learning_rate=0.1)([leaf])) == set(keys)
 
 
 def push_stale_gradient(rule: str) -> tuple[Tensor, Tensor, Tensor, Tensor]:

@@ -8,12 +8,12 @@ import pytest
 import torch
 from torch import nn
 
+from pipeline.core.config.optimizer import OPTIMIZERS
 from pipeline.errors import UserError
 from pipeline.models import shared
 from pipeline.settings import FLAGS
 from pipeline.stage import build
 from pipeline.stage.optim.factory import make_optimizer
-from pipeline.stage.optim.registry import OPTIMIZERS
 from pipeline.stage.optim.unwrapped_step import build_optimizer
 from tests.helpers.tiny_task import tiny_task
 

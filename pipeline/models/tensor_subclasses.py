@@ -1,0 +1,80 @@
+"""Tensor subclasses that wrap plain tensors, as torchao's quantised weights and optimiser state do.
+
+Such a wrapper has no memory of its own, and supports few operations. So it is stored, copied and sent as its inner
+tensors, which torch's `__tensor_flatten__` protocol lists: `proj.weight` becomes `proj.weight.qdata` and
+`proj.weight.scale`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from pipeline.errors import UserError
+
+
+def is_wrapper(value: Any) -> bool:
+    """Whether a value is a tensor whose data are in inner tensors."""
+    return isinstance(value, Tensor) and hasattr(type(value), "__tensor_flatten__")
+
+
+def inner_tensors(wrapper: Any) -> dict[str, Tensor]:
+    """Return the tensors that a wrapper holds directly, by attribute."""
+    return {name: getattr(wrapper, name) for name in wrapper.__tensor_flatten__()[0]}
+
+
+def flattened(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Replace each wrapper by its plain tensors, which share its memory."""
+    found: dict[str, Tensor] = {}
+    for name, tensor in tensors.items():
+        if is_wrapper(tensor):
+            found |= flattened({f"{name}.{key}": each for key, each in inner_tensors(tensor).items()})
+        else:
+            found[name] = tensor
+    return found
+
+
+def unflattened(like: Tensor, name: str, tensors: Mapping[str, Tensor]) -> Tensor | None:
+    """Return the tensor of this name, with the structure of `like`, from `flattened` ones; None if it is not there."""
+    if name in tensors or not is_wrapper(like):
+        return tensors.get(name)
+    inner = {key: unflattened(each, f"{name}.{key}", tensors) for key, each in inner_tensors(like).items()}
+    return None if any(each is None for each in inner.values()) else _with_inner(like, inner)
+
+
+def map_inner(wrapper: Tensor, function: Callable[[Tensor], Tensor]) -> Tensor:
+    """Return a new wrapper with `function(tensor)` for each of its plain tensors."""
+    inner = inner_tensors(wrapper).items()
+    return _with_inner(wrapper, {k: map_inner(v, function) if is_wrapper(v) else function(v) for k, v in inner})
+
+
+def _with_inner(like: Any, inner: Mapping[str, Any]) -> Tensor:
+    made: Tensor = type(like).__tensor_unflatten__(inner, like.__tensor_flatten__()[1], like.shape, like.stride())
+    return made
+
+
+def describe_wrapper(wrapper: Any) -> list[Any]:
+    """Return all that `rebuild_wrapper` needs beside the inner tensors."""
+    kind = type(wrapper)
+    return [kind.__module__, kind.__name__, wrapper.__tensor_flatten__()[1], wrapper.shape, wrapper.stride()]
+
+
+def rebuild_wrapper(description: list[Any], inner: Mapping[str, Tensor]) -> Tensor:
+    """Invert `describe_wrapper`. The description comes from a file or a peer, so no module is imported for it.
+
+    Raises:
+        UserError: it names no such class.
+    """
+    module, name, *arguments = description
+    kind: Any = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    if not (isinstance(kind, type) and issubclass(kind, torch.Tensor) and hasattr(kind, "__tensor_unflatten__")):
+        raise UserError(
+            f"the stored state has a {module}.{name}, which is no tensor class that this script has imported; install "
+            "the version of the library that wrote it"
+        )
+    made: Tensor = kind.__tensor_unflatten__(inner, *arguments)
+    return made
