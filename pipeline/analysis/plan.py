@@ -6,7 +6,7 @@ devices, profiles ─► planning problem ─► search ─► simulate the best
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -25,10 +25,10 @@ from pipeline.planning.batch_sizes import proposals_with_batch_sizes
 from pipeline.planning.device_types import kinds_of
 from pipeline.planning.formatting import SimulatedPlan, device_list, left_out, options_of, reason, table, without
 from pipeline.planning.interleaving import interleaved, with_one_stage_per_worker
-from pipeline.planning.problem import Problem, Proposal, Strategy
+from pipeline.planning.problem import MIN_GAIN, Problem, Proposal, Strategy
 from pipeline.planning.search import search
 from pipeline.schedules.config import DEFAULT_MICROBATCHES
-from pipeline.schedules.orders import schedule_of
+from pipeline.schedules.orders import V_VERSIONS, schedule_of
 from pipeline.settings import Settings
 from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.network import LinkSpeed
@@ -41,6 +41,7 @@ from pipeline.train.profiling.sync_memory import sync_footprint
 
 SIMULATE_S = 15.0  # time budget for simulating all proposals
 SHOWN = 5
+SYNCHRONOUS = 3  # proposals without approximations that are kept, however many others are faster
 UPDATES = 80  # per pipeline: enough that start-up and drain matter little
 LinkModel = Callable[[str, str], LinkSpeed]
 REPLACED = ("--placement", "--partition", "--pipeline", "--microbatches", "--profile", "--sync")
@@ -69,7 +70,8 @@ def propose(
     speed_between = partial(link_speed, settings, links)
     problem = build_problem(settings, argv, offers, measured, speed_between=speed_between)
     simulate = partial(simulate_proposal, settings, problem, speed_between)
-    found = [each for each in _proposals(settings, problem) if _fits(settings, problem, speed_between, each)]
+    fits = partial(_fits, settings, problem, speed_between)
+    found = list(filter(fits, _proposals(settings, problem, fits)))
     if not found:
         raise UserError(
             "the model does not fit into these devices' memory, with any partition; give a smaller --batch-size"
@@ -90,20 +92,42 @@ def propose(
     ]
 
 
-def _proposals(settings: Settings, problem: Problem) -> list[Proposal]:
-    """Return the plans that are worth simulating, the most promising first."""
+def _proposals(settings: Settings, problem: Problem, fits: Callable[[Proposal], bool]) -> list[Proposal]:
+    """Return the plans that are worth simulating: the best with the fewest approximations, then the most promising."""
     stages_per_worker = settings.num_stages_per_worker
     if stages_per_worker > problem.num_blocks:
         raise UserError(
             f"--pipeline {settings.pipeline} with {stages_per_worker} stages per worker, but the model has only "
             f"{problem.num_blocks} blocks; give a smaller --stages-per-worker"
         )
-    searched = with_one_stage_per_worker(problem, stages_per_worker)
+    strategies = tuple(each for each in problem.strategies if each.stages_per_worker == stages_per_worker)
+    searched = with_one_stage_per_worker(replace(problem, strategies=strategies), stages_per_worker)
     found = search(searched)
+    exact = tuple(each for each in searched.strategies if each.definition.flushes and each.synchroniser == "allreduce")
+    if 0 < len(exact) < len(strategies):
+        known = {(each.strategy, each.num_stages) for each in found}
+        more = search(replace(searched, strategies=exact), kept=SYNCHRONOUS)
+        found += [each for each in more if (each.strategy, each.num_stages) not in known]
     if found and settings.partition_data == "random" and not _reads_in_order(settings):
         found += proposals_with_batch_sizes(searched, settings.batch_size)
         found.sort(key=lambda proposal: -proposal.batches_per_s)
-    return [interleaved(problem, proposal, stages_per_worker) for proposal in found]
+    found = [interleaved(problem, proposal, stages_per_worker, fits) for proposal in found]
+    found = list(_with_v_versions(problem, found, fits))
+    first = min(found, key=lambda proposal: proposal.approximations, default=None)
+    return sorted(found, key=lambda proposal: proposal is not first)
+
+
+def _with_v_versions(
+    problem: Problem, proposals: Sequence[Proposal], fits: Callable[[Proposal], bool]
+) -> Iterator[Proposal]:
+    """Yield the proposals; after each strategy's first with several stages, also its layout in the V placement."""
+    left = {(each.schedule, each.microbatches, each.synchroniser): each for each in problem.strategies}
+    for proposal in proposals:
+        yield proposal
+        strategy = proposal.strategy
+        key = V_VERSIONS.get(strategy.schedule, ""), strategy.microbatches, strategy.synchroniser
+        if key in left and 1 < proposal.num_stages <= problem.num_blocks // 2:
+            yield interleaved(problem, replace(proposal, strategy=left.pop(key)), 2, fits)
 
 
 def _fits(settings: Settings, problem: Problem, speed_between: LinkModel, proposal: Proposal) -> bool:
@@ -164,12 +188,13 @@ def build_problem(
 
 
 def _strategies(settings: Settings, argv: Sequence[str], measured: set[int], *, devices: int) -> tuple[Strategy, ...]:
-    """Return the strategies to search: those the command fixes, else a synchronous and an asynchronous one."""
+    """Return the strategies to search: those the command fixes, else synchronous and asynchronous ones."""
     given = {argument.partition("=")[0] for argument in argv}
     chosen = given & {"--sync", "--preduce", "--adpsgd", "--local-sgd", "--kvstore", "--kv-store"}
     sync_is_fixed = chosen or settings.synchroniser != "allreduce"  # --pipeline hetpipe implies its synchroniser
     syncs = [settings.synchroniser] if sync_is_fixed else ["allreduce", "preduce"]
-    schedules = [settings.pipeline] if "--pipeline" in given else ["pipedream", "1f1b"]
+    deep = [] if "--pipeline" in given else ["zb-h1", *V_VERSIONS.values()]  # on one worker, they are all 1F1B
+    schedules = ["pipedream", "1f1b", *deep] if deep else [settings.pipeline]
     if settings.team > 1:
         raise UserError(f"plan does not support teams; plan without --team {settings.team}")
     splits = {settings.batch_size // each for each in measured if each < settings.batch_size}
@@ -185,6 +210,7 @@ def _strategies(settings: Settings, argv: Sequence[str], measured: set[int], *, 
     compatible = tuple(
         replace(
             strategy_of(_with_strategy(settings, strategy)),
+            min_stages=2 if strategy.schedule in deep else 1,
             footprint=sync_footprint(_with_strategy(settings, strategy), devices, moments=num_moments(settings)),
         )
         for strategy in strategies
@@ -217,7 +243,10 @@ def rank_proposals(
     clock: Callable[[], float],
     on_progress: Callable[[int, int], None],
 ) -> list[SimulatedPlan]:
-    """Simulate proposals in order until the time budget is spent, at least one, and return them fastest first."""
+    """Simulate proposals in order until the time budget is spent, at least one, and return them best first.
+
+    Stale weights, and a synchroniser other than all-reduce, each have to gain `MIN_GAIN`.
+    """
     found, end_s = list[SimulatedPlan](), clock() + SIMULATE_S
     for number, proposal in enumerate(proposals):
         if found and clock() > end_s:
@@ -225,7 +254,7 @@ def rank_proposals(
         on_progress(number, len(proposals))
         found.append(simulate(proposal))
     on_progress(len(proposals), len(proposals))
-    return sorted(found, key=lambda plan: -plan.samples_per_s)
+    return sorted(found, key=lambda plan: -plan.samples_per_s / MIN_GAIN**plan.proposal.approximations)
 
 
 def simulate_proposal(

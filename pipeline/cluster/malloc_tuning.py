@@ -10,11 +10,14 @@ from __future__ import annotations
 import ctypes
 import os
 
-_TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3  # parameters of mallopt(3)
+_TRIM_THRESHOLD, _MMAP_THRESHOLD, _MMAP_MAX = -1, -3, -4  # parameters of mallopt(3)
 MAX_KEPT_BYTES = 512 << 20  # free bytes kept at the top of the heap
 MAX_HEAP_BLOCK_BYTES = 32 << 20  # largest block served from the heap; the limit of mallopt(3)
 SMALLEST = 64 << 10  # when memory is scarce, blocks from this size on are unmapped on free
 FRAGMENTATION_HEADROOM = 2  # memory, as a multiple of the tensors' size, that also covers fragmentation
+_MAX_INT = (1 << 31) - 1
+_DEFAULT_MAPPINGS = 1 << 16  # glibc's limit of blocks with a mapping of their own
+_thresholds: dict[int, int] = {}  # those that were last set
 
 
 def keep_freed_memory() -> bool:
@@ -22,16 +25,27 @@ def keep_freed_memory() -> bool:
     return _set_thresholds(MAX_HEAP_BLOCK_BYTES, MAX_KEPT_BYTES)
 
 
+def keep_large_blocks() -> bool:
+    """While `keep_freed_memory` holds, extend it to blocks of any size, and return whether it does.
+
+    A language model's logits and embedding gradients are such blocks, and mapping them anew takes a sixth of a step.
+    This suits training, which repeats its allocations, and not the start-up.
+    """
+    is_keeping = _thresholds.get(_MMAP_THRESHOLD) == MAX_HEAP_BLOCK_BYTES
+    return is_keeping and _set_thresholds(MAX_HEAP_BLOCK_BYTES, _MAX_INT, mappings=0)
+
+
 def give_back_freed_memory() -> bool:
     """Make malloc return freed memory to the kernel at once. Return value as for `keep_freed_memory`."""
     return _set_thresholds(SMALLEST, SMALLEST)
 
 
-def _set_thresholds(mmap_bytes: int, trim_bytes: int) -> bool:
+def _set_thresholds(mmap_bytes: int, trim_bytes: int, *, mappings: int = _DEFAULT_MAPPINGS) -> bool:
     if any(name.startswith("MALLOC_") or name == "GLIBC_TUNABLES" for name in os.environ):
         return False
     try:
         mallopt = ctypes.CDLL(None).mallopt
     except (AttributeError, OSError, TypeError):
         return False
-    return bool(mallopt(_MMAP_THRESHOLD, mmap_bytes) and mallopt(_TRIM_THRESHOLD, trim_bytes))
+    _thresholds.update({_MMAP_THRESHOLD: mmap_bytes, _TRIM_THRESHOLD: trim_bytes, _MMAP_MAX: mappings})
+    return all(mallopt(parameter, value) for parameter, value in _thresholds.items())

@@ -74,7 +74,10 @@ def reason(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
     if len(plans) == 1:
         return f"{first}; nothing else fits into memory"
     ahead = plans[0].samples_per_s / plans[1].samples_per_s - 1
-    return f"{first} (plan 2: {_used(problem, plans[1]):.0%} and {plans[1].busy:.0%}); it is {ahead:.1%} faster"
+    verdict = f"it is {ahead:.1%} faster"
+    if ahead < 0:
+        verdict = f"it is {-ahead:.1%} slower, too little to accept stale weights or another synchroniser"
+    return f"{first} (plan 2: {_used(problem, plans[1]):.0%} and {plans[1].busy:.0%}); {verdict}"
 
 
 def left_out(problem: Problem, plan: SimulatedPlan) -> str:
@@ -91,7 +94,7 @@ def _used(problem: Problem, plan: SimulatedPlan) -> float:
 
 def device_list(problem: Problem, plans: Sequence[SimulatedPlan]) -> str:
     """Return the plans' layouts as a Python file for --placement."""
-    lines = ['"""Layouts that heturun plan has made, the fastest first: a row is a stage, a column a pipeline."""', ""]
+    lines = ['"""Layouts that heturun plan has made, the best first: a row is a stage, a column a pipeline."""', ""]
     lines += ["from pipeline.placement import rcpu, rgpu", ""]
     for number, plan in enumerate(plans, 1):
         lines.append(f"plan_{number} = [  # {plan.samples_per_s:.4g} samples/s predicted")

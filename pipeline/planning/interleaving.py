@@ -9,12 +9,14 @@ the resulting plans' memory.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from math import inf
 
 from pipeline.planning.cost_tables import CostTables
 from pipeline.planning.problem import Problem, Proposal
 from pipeline.planning.search import even
+from pipeline.planning.step_time import StepTimes
 
 
 def with_one_stage_per_worker(problem: Problem, stages_per_worker: int) -> Problem:
@@ -23,19 +25,32 @@ def with_one_stage_per_worker(problem: Problem, stages_per_worker: int) -> Probl
     return replace(problem, strategies=strategies, max_workers=problem.num_blocks // stages_per_worker)
 
 
-def interleaved(problem: Problem, proposal: Proposal, stages_per_worker: int) -> Proposal:
+def interleaved(
+    problem: Problem,
+    proposal: Proposal,
+    stages_per_worker: int,
+    fits: Callable[[Proposal], bool] = lambda proposal: True,
+) -> Proposal:
     """Return a proposal of that search with a balanced partition into `stages_per_worker` stages for each worker.
 
-    If possible, no stage needs more than an equal share of its worker's memory.
+    If possible, no stage needs more than an equal share of its worker's memory. In the V placement the workers are
+    then balanced instead of the stages, as far as the result `fits`.
     """
     if stages_per_worker == 1:
         return proposal
     strategy, rows = replace(proposal.strategy, stages_per_worker=stages_per_worker), proposal.assignment
+    spec = strategy.spec(len(rows))
+    by_stage = tuple(rows[spec.worker_of(stage)] for stage in range(spec.stages))
 
     def balanced(share: float) -> Proposal | None:
         kinds = tuple(replace(kind, memory_bytes=share * kind.memory_bytes) for kind in problem.kinds)
-        return even(CostTables(replace(problem, kinds=kinds), strategy), rows * stages_per_worker)
+        return even(CostTables(replace(problem, kinds=kinds), strategy), by_stage)
 
     found = balanced(1 / stages_per_worker) or balanced(inf)
     assert found is not None, "memory is unlimited, and there are enough blocks"
-    return replace(proposal, strategy=strategy, counts=found.counts)
+    start = replace(proposal, strategy=strategy, counts=found.counts)
+    if not spec.v_shaped:
+        return start
+    times, is_bound = StepTimes(problem, strategy, rows), fits(start)
+    counts = times.improved(start.counts, lambda each: not is_bound or fits(replace(start, counts=each)))
+    return replace(start, counts=counts)

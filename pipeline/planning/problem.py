@@ -14,6 +14,7 @@ from pipeline.schedules.orders import Schedule, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
 
 MessageTime = Callable[[str, str, float], float]  # (from this host, to that one, bytes) -> seconds
+MIN_GAIN = 1.03  # a smaller predicted speed-up is within the error of the cost model
 CPU_REDUCE_BYTES_PER_S = 2e9  # unless a profile has measured it
 
 
@@ -63,6 +64,7 @@ class Strategy:
         footprint: the synchroniser's memory, if there are replicas.
         local_steps: the updates from one exchange between replicas to the next.
         compressed: the exchange sends so little that links do not limit it.
+        min_stages: the fewest workers per pipeline that are worth trying.
     """
 
     schedule: str
@@ -73,6 +75,7 @@ class Strategy:
     local_steps: int = 1
     compressed: bool = False
     stages_per_worker: int = 1
+    min_stages: int = 1
 
     @cached_property
     def definition(self) -> Schedule:
@@ -86,7 +89,7 @@ class Strategy:
 
     def spec(self, workers: int) -> PipelineSpec:
         """Return the spec of one batch on this many workers."""
-        each, v_shaped = self.stages_per_worker, self.definition.v_shaped
+        each, v_shaped = self.stages_per_worker, self.definition.v_shaped and self.stages_per_worker > 1
         return PipelineSpec(
             stages=workers * each, stages_per_worker=each, v_shaped=v_shaped, microbatches=self.microbatches
         )
@@ -171,3 +174,10 @@ class Proposal:
     @property
     def num_pipelines(self) -> int:
         return len(self.assignment[0])
+
+    @property
+    def approximations(self) -> int:
+        """In how many ways it departs from synchronous training: by stale weights, and by its synchroniser."""
+        schedule = self.strategy.definition
+        is_stale = schedule.delayed or (self.num_stages > 1 and not schedule.flushes)
+        return is_stale + (self.strategy.synchroniser != "allreduce")

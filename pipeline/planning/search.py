@@ -110,7 +110,7 @@ def _tasks(problem: Problem) -> list[_LayoutSize]:
         factors = sorted(relative_speeds(tables)[[kind for _, kind in problem.devices]], reverse=True)
         whole_s = float(remaining_seconds(tables)[0])
         most = strategy.most_stages(min(number, problem.max_workers or problem.num_blocks))
-        for stages in range(1, most + 1):
+        for stages in range(strategy.min_stages, most + 1):
             for pipelines in range(number // stages, 0 if strategy in alone else 1, -1):
                 limit = float(sum(factors[: stages * pipelines])) / (strategy.steps(stages) * whole_s)
                 tasks.append(_LayoutSize(limit, tables, stages, pipelines))

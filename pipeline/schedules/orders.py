@@ -87,13 +87,16 @@ def one_forward_one_backward(worker: int, spec: PipelineSpec, feed: Iterable[int
 
 
 def zero_bubble(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
-    """Yield the ZB-H1 order, interleaved if a worker holds several stages.
+    """Yield the ZB-H1 order, interleaved if a worker holds several stages; in the V placement, that of ZB-V.
 
     Worker w runs its weight gradients w backwards late, so every worker has as many micro-batches in flight as the
     first. If a forward and both halves of a backward take equally long, the bubble is a third of 1F1B's.
     """
     for batch in _batches(feed, spec):
-        yield from _split_backwards(interleaved_order(worker, spec, batch, stride=1), worker, lag=worker)
+        if spec.v_shaped:
+            yield from v_order(worker, spec, batch, split=True)
+        else:
+            yield from _split_backwards(interleaved_order(worker, spec, batch, stride=1), worker, lag=worker)
 
 
 def zero_bubble_h2(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
@@ -103,12 +106,6 @@ def zero_bubble_h2(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Prog
     """
     for batch in _batches(feed, spec):
         yield from _split_backwards(interleaved_order(worker, spec, batch, stride=2), worker, lag=2 * worker)
-
-
-def zero_bubble_v(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
-    """Yield the ZB-V order, in which only the first forwards and the last backward keep a worker waiting."""
-    for batch in _batches(feed, spec):
-        yield from v_order(worker, spec, batch, split=True)
 
 
 def pipedream(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
@@ -169,7 +166,7 @@ SCHEDULES: dict[str, Schedule] = {
         ),
         Schedule(
             "zb-v",
-            zero_bubble_v,
+            zero_bubble,
             True,
             "ZB-V (Qi et al., 2024): the V placement with postponed weight gradients, for almost no bubble",
             splits_backward=True,
@@ -197,6 +194,7 @@ SCHEDULES: dict[str, Schedule] = {
         Schedule("dp", whole_model, False, "data parallelism only: every worker holds the whole model"),
     )
 }
+V_VERSIONS = {"1f1b": "1f1b-v", "zb-h1": "zb-v"}  # a schedule -> its counterpart in the V placement
 
 
 def find_schedule(name: str) -> Schedule:

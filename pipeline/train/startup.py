@@ -16,7 +16,7 @@ import torch
 
 from pipeline.checkpointing.googlenet_pooling import with_trained_pooling
 from pipeline.cluster.devices import configure_cuda
-from pipeline.cluster.malloc_tuning import keep_freed_memory
+from pipeline.cluster.malloc_tuning import keep_freed_memory, keep_large_blocks
 from pipeline.cluster.world import World
 from pipeline.core.job_restart import resumes_own_checkpoint
 from pipeline.core.log import get_logger, logging_rank, set_log_level
@@ -119,7 +119,10 @@ def open_worker(
         transport, slowdowns, world.row, stage=world.stage, device=world.device, waiter=device_waiter(world)
     )
     transport = with_activation_compression(transport, settings.activation_compression, task.model, world, links)
-    return kind(plan, task, collectives, transport, slowdowns), machine
+    worker = kind(plan, task, collectives, transport, slowdowns)
+    if world.device.type == "cpu":
+        keep_large_blocks()
+    return worker, machine
 
 
 def _plan_and_check(settings: Settings, task: Task, collectives: Collectives) -> tuple[RunPlan, Task]:

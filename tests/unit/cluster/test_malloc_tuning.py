@@ -13,15 +13,17 @@ ROOT = Path(__file__).resolve().parents[3]
 STEPS = """
     import resource, sys
     import numpy as np
-    from pipeline.cluster.malloc_tuning import give_back_freed_memory, keep_freed_memory
+    from pipeline.cluster.malloc_tuning import give_back_freed_memory, keep_freed_memory, keep_large_blocks
     if "keep" in sys.argv[1]:
         assert keep_freed_memory()
     if "give back" in sys.argv[1]:
         assert give_back_freed_memory()
+    if "large" in sys.argv[1]:
+        assert keep_large_blocks() == ("give back" not in sys.argv[1])
     for step in range(12):
         if step == 2:
             before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
-        activations = [np.ones(2 << 20) for _ in range(4)]  # 64 MB
+        activations = [bytearray(64 << 20)] if "one" in sys.argv[1] else [np.ones(2 << 20) for _ in range(4)]
         del activations
     print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
@@ -39,6 +41,9 @@ def page_faults(what: str, **environment: str) -> int:
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="glibc alone has these settings")
 def test_keeping_freed_memory_avoids_page_faults() -> None:
     assert page_faults("keep") < min(page_faults("as usual"), page_faults("keep, then give back")) / 10
+    assert (
+        page_faults("one, keep large") < min(page_faults("one, keep"), page_faults("one, keep, give back, large")) / 10
+    )
 
 
 @pytest.mark.integration

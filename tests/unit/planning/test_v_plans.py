@@ -1,0 +1,70 @@
+"""The planner and the simulator in the V placement, and the planner's preference for synchronous training."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import combinations, pairwise
+
+import pytest
+
+from heturun.__main__ import main
+from pipeline.analysis.plan import rank_proposals
+from pipeline.models.profile_file import TiedSize, read_profile_file, save_profile
+from pipeline.placement import grid
+from pipeline.planning.formatting import SimulatedPlan, reason
+from pipeline.planning.problem import Proposal, Strategy
+from pipeline.planning.step_time import StepTimes
+from tests.unit.planning.test_plan_search import FAIR, FLUSHED, FREE, folder, problem  # noqa: F401
+from tests.unit.simulation.test_prediction import EMULATED, predicted
+
+ZB_V = Strategy("zb-v", 4, "allreduce", True, stages_per_worker=2)
+TWO = ((0,), (1,))
+
+
+def test_the_time_of_a_batch_includes_the_bubble_and_a_tied_weight_that_travels() -> None:
+    asked = problem([1.0] * 4, [1.0, 1.0], [FLUSHED])
+    assert StepTimes(asked, FLUSHED, TWO).seconds((2, 2)) == pytest.approx((4 + 1) * 2 / 4)
+    tied = replace(asked, tied=(TiedSize("b0", "b3", 10**9, "weight"),), stage_bytes_per_s=1e9)
+    assert StepTimes(tied, FLUSHED, TWO).seconds((2, 2)) == pytest.approx(2.5 + 2, abs=1e-3)
+    assert StepTimes(tied, ZB_V, TWO).seconds((1, 1, 1, 1)) == pytest.approx(2 + 1 / 12, abs=1e-3)
+
+
+@pytest.mark.parametrize("speeds", [(1.0, 1.0), (1.0, 3.0)])
+def test_a_v_partition_is_as_fast_as_the_best_of_all_and_stays_within_memory(speeds) -> None:
+    """A cheap embedding, eight layers, and a head that costs as much as six."""
+    times = StepTimes(problem([0.1, *[1.0] * 8, 6.0], speeds, [ZB_V]), ZB_V, TWO)
+    every = [[b - a for a, b in pairwise((0, *cuts, 10))] for cuts in combinations(range(1, 10), 3)]
+    found = times.improved((4, 3, 2, 1))
+    assert times.seconds(found) <= 1.02 * min(map(times.seconds, every)) < times.seconds((4, 3, 2, 1))
+    bound = times.improved((4, 3, 2, 1), lambda counts: counts[1] + counts[2] <= 5)
+    assert bound[1] + bound[2] <= 5 < found[1] + found[2]
+
+
+def test_simulate_predicts_the_bubble_of_zb_v() -> None:
+    found = predicted(f"{EMULATED} 3 --microbatches 8 --pipeline zb-v", grid(4, 1))
+    assert 3 / 51 <= found.makespan_bubble < 3 / 51 + 0.015  # messages take some time
+
+
+@pytest.mark.parametrize(("speeds", "winner"), [((100, 102, 102.5), 0), ((100, 104, 106), 1), ((100, 104, 108), 2)])
+def test_stale_weights_and_another_synchroniser_must_each_gain_three_percent(speeds, winner) -> None:
+    proposals = [Proposal(strategy, TWO, (1, 1), 1.0) for strategy in (FLUSHED, FAIR, FREE)]
+
+    def simulate(proposal: Proposal) -> SimulatedPlan:
+        speed = speeds[proposals.index(proposal)]
+        return SimulatedPlan(proposal=proposal, samples_per_s=speed, busy=1.0, memory_bytes=(), memory="")
+
+    plans = rank_proposals(simulate, proposals[::-1], clock=lambda: 0.0, on_progress=lambda done, of: None)
+    assert plans[0].proposal is proposals[winner]
+    assert ("too little to accept" in reason(problem([1.0], [1.0, 1.0], [FAIR]), plans)) == (winner < 2)
+
+
+def test_plan_tries_zero_bubble_and_v_schedules_by_default(folder, capsys) -> None:  # noqa: F811
+    """The weights, with gradients and momentum, need both devices."""
+    profile = read_profile_file(folder / "p.json")
+    costs = tuple(replace(each, parameter_bytes=10**9 // len(profile.costs)) for each in profile.costs)
+    save_profile(folder / "p.json", replace(profile, costs=costs))
+    gpus = ", ".join(["{name: a, memory_gb: 2.2, speed: 1}"] * 2)
+    (folder / "c.yml").write_text(f"nodes: [{{host: w0, workers: 2, chief: true, gpus: [{gpus}]}}]")
+    assert main(["plan", "-c", "c.yml", "--", "train_resnet.py", "--batch-size", "32", "--profile", "p.json"]) == 0
+    output = capsys.readouterr().out
+    assert all(f", {name} of 4" in output for name in ("1f1b", "zb-h1", "1f1b-v", "zb-v")), output
