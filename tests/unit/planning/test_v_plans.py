@@ -42,7 +42,7 @@ def test_a_v_partition_is_as_fast_as_the_best_of_all_and_stays_within_memory(spe
 
 def test_simulate_predicts_the_bubble_of_zb_v() -> None:
     found = predicted(f"{EMULATED} 3 --microbatches 8 --pipeline zb-v", grid(4, 1))
-    assert 3 / 51 <= found.makespan_bubble < 3 / 51 + 0.015  # messages take some time
+    assert 3 / 147 <= found.makespan_bubble < 3 / 147 + 0.01  # only the first batch has one; messages take some time
 
 
 @pytest.mark.parametrize(("speeds", "winner"), [((100, 102, 102.5), 0), ((100, 104, 106), 1), ((100, 104, 108), 2)])
@@ -55,7 +55,7 @@ def test_stale_weights_and_another_synchroniser_must_each_gain_three_percent(spe
 
     plans = rank_proposals(simulate, proposals[::-1], clock=lambda: 0.0, on_progress=lambda done, of: None)
     assert plans[0].proposal is proposals[winner]
-    assert ("too little to accept" in reason(problem([1.0], [1.0, 1.0], [FAIR]), plans)) == (winner < 2)
+    assert ("too little to accept" in reason(problem([1.0], [1.0, 1.0], [FAIR]), plans)) == (winner == 0)
 
 
 def test_plan_tries_zero_bubble_and_v_schedules_by_default(folder, capsys) -> None:  # noqa: F811
