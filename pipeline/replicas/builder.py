@@ -155,9 +155,7 @@ class ReplicaBuilder:
                 report=on_distance,
                 first_logs=options.first_logs,
             ),
-            begin=lambda: begin_anew(
-                sync, vector.flat_weights().clone(), vector.parts, group.comm_context.replica_context
-            ),
+            begin=lambda: begin_anew(sync, vector.flat_weights(), vector.parts, group.comm_context.replica_context),
             on_rejoin=on_rejoin,
             timeout_s=options.timeout_s,
             per_replica_momentum=mixes and self.stage.has_momentum,

@@ -13,12 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from itertools import count
-from math import hypot
 from time import perf_counter, sleep
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from pipeline.coordination.rpc.errors import JobOver
@@ -36,7 +35,6 @@ from pipeline.replicas.mixers import Mixer, NullMixer
 from pipeline.replicas.protocol import Participants, ReplicaState
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS, drive_generator, mean_of
 from pipeline.stage.executor import Reducer
-from pipeline.sync.compression.ops.chunking import pieces
 from pipeline.sync.protocol import BaseSynchroniser
 
 
@@ -290,6 +288,7 @@ class ElasticReplicas:
         local = self._health.before_round(self._state.read(), self.mixer.step)
         mean, members = self._average(local)
         self._group.p2p.memory.clear()
+        self.distance = self._state.distance(mean)
         self._state.write(mean)
         self._state.weights_replaced(self.k * self._sampler.microbatches)
         # although some replicas have made more updates than others
@@ -298,7 +297,6 @@ class ElasticReplicas:
             self._local_weights = local
         else:
             self._health.after_round(mean)
-        self.distance = _distance(local, mean)
         self._group.event_log.note_state(
             "averaged", {"x": mean}, segment=self.segment, members=members, **self.sync.notes()
         )
@@ -318,14 +316,22 @@ class ElasticReplicas:
         return step_schedule.updates_after(sync_points[segment - 1] if segment else step_schedule.start)
 
     def _average(self, local: Tensor) -> tuple[Tensor, Sequence[int]]:
-        """Return the mean of the live replicas' vectors, and the pipelines that took part."""
+        """Return the mean of the live replicas' vectors, and the pipelines that took part.
+
+        A plain mean takes the memory of `local`, unless this replica continues with that.
+        """
         client, segment = self._group.client, self.segment
+        is_plain = getattr(self.sync.final_average, "__func__", None) is BaseSynchroniser.final_average
+        overwrites = is_plain and self.sync.at_sync_point == "average"
         for attempt in count():
+            if attempt and overwrites:
+                self._state.read_into(local)
             group = client.final(segment, attempt).result()
             stop = self._learn_end() if self._interruptible else None
             lost = client.lost_servers
             settle = self.sync.final_average(local, group)
-            mean = drive_generator(settle, self._group.comm_context)  # None: the survivors try again
+            context = replace(self._group.comm_context, overwrites=overwrites)
+            mean = drive_generator(settle, context)  # None: the survivors try again
             if not self._copy_buffers(group):
                 mean = None
             # Replicated servers may differ in their last bits, so all workers must have read the same ones. The gather
@@ -461,11 +467,6 @@ class ElasticReplicas:
 
     def participants(self) -> Participants:
         return Participants(tuple(self._group.client.live), self._group.stats.participants)
-
-
-def _distance(x: Tensor, y: Tensor) -> float:
-    """Return the L2 distance of two vectors, without allocating a third on a CPU."""
-    return hypot(*(float(torch.dist(a, b)) for a, b in zip(pieces(x), pieces(y), strict=True)))
 
 
 def _without_sync_state(tensors: dict[str, Tensor]) -> dict[str, Tensor]:

@@ -19,7 +19,7 @@ from pipeline.core.peers import Peer, returning_server, server
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.parameter_server.shared_slots import LocalServers
 from pipeline.replicas.shm.carrier import SharedMemoryCarrier
-from pipeline.replicas.sync_driver import CommContext, MixStats
+from pipeline.replicas.sync_driver import MIN_SLICE_BYTES, CommContext, MixStats
 from pipeline.report.event_log import EventLog
 from pipeline.sync.protocol import Slice
 
@@ -48,6 +48,7 @@ class ElasticGroup:
         self.local_servers: LocalServers | None = None
         self.shares: tuple[float, ...] = ()
         self.copies = 1
+        self.min_slice_bytes = MIN_SLICE_BYTES
         self.sought: dict[int, str] = {}
         self.restore_servers: Callable[[Sequence[Slice]], object] = lambda slices: None
         self._peers_lock = threading.RLock()  # so that the transport gets the newest peers last
@@ -70,6 +71,7 @@ class ElasticGroup:
             shares=self.shares,
             copies=self.copies,
             local_servers=self.local_servers,
+            min_slice_bytes=self.min_slice_bytes,
         )
 
     def release_buffers(self) -> None:

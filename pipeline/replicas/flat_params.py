@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import reduce
 from itertools import accumulate
+from math import hypot
 
 import torch
 from torch import Tensor
@@ -17,6 +18,7 @@ from pipeline.stage.optim.rounding import DROPPED_BITS, round_into, rounding_see
 from pipeline.stage.optim.state import momenta
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import averaged_homes, floating_buffers
+from pipeline.sync.compression.ops.chunking import PIECE
 from pipeline.sync.protocol import Part
 
 
@@ -127,9 +129,9 @@ class StageVector:
         self._stage.make_writable()
         return self._stage.weights.newest.flats[self._dtype]
 
-    def empty(self) -> Tensor:
+    def empty(self, *, on_host: bool = False) -> Tensor:
         """Return zeros of the shape of the weights, (weights,)."""
-        return torch.zeros(self.weights, dtype=self._dtype, device=self._stage.weights.device)
+        return torch.zeros(self.weights, dtype=self._dtype, device="cpu" if on_host else self._stage.weights.device)
 
     def parameters(self, x: Tensor) -> dict[str, Tensor]:
         """Return views of `x` by parameter name, with each parameter's strides (which `channels_last` changes)."""
@@ -160,6 +162,16 @@ class StageVector:
             if name in parts:
                 part.copy_(parts[name])
         return x
+
+    @torch.no_grad()
+    def distance(self, x: Tensor) -> float:
+        """Return the L2 distance to `x`, (n,), without allocating another vector."""
+        found = [
+            torch.dist(mine.to(theirs.dtype), theirs)
+            for live, part in self._pairs(x)
+            for mine, theirs in zip(torch.split(live.flatten(), PIECE), torch.split(part, PIECE), strict=True)
+        ]
+        return hypot(*torch.stack(found).tolist()) if found else 0.0
 
     def _optimizer_state(self) -> list[Tensor]:
         """Return the momenta, with zeros for a parameter that was not used here yet but may have been elsewhere."""

@@ -1,7 +1,7 @@
 """The mixer of plain partial reduce and matched AD-PSGD on CPUs, whose round is one blocking average of the weights.
 
-It saves the two copies that a general round makes, by averaging the live weights in place. Under partial reduce it also
-hides the coordinator's round trip behind a backward pass that is about as short:
+It averages small weights in place, and large ones slice by slice, writing them only once all means have arrived. Under
+partial reduce it also hides the coordinator's round trip behind a backward pass that is about as short:
 
     short backward    F  J B  U W X        the reply arrives during B; partners wait for B, which costs them little
     long backward     F  B  J U W X        partners must not wait for a backward that takes long, or pauses at times
@@ -17,11 +17,9 @@ from typing_extensions import override
 
 from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
-from pipeline.replicas.flat_params import StageVector
-from pipeline.replicas.mixers import Mixer
+from pipeline.replicas.mixers import DirectMixer
 from pipeline.replicas.shm.carrier import SharedMemoryCarrier
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS
-from pipeline.sync.comm_ops import Average
 
 SHORT_BACKWARD_S = 0.005  # about the time that forming a group takes on a busy host
 HISTORY_SIZE = 64  # backward passes
@@ -46,14 +44,12 @@ class BackwardTimes:
         return bool(recent) and sum(recent) <= SHORT_BACKWARD_S * len(recent) and recent[-1] <= 2 * SHORT_BACKWARD_S
 
 
-class GroupMeanMixer(Mixer):
+class GroupMeanMixer(DirectMixer):
     """A `Mixer` for weights on a CPU and a blocking synchroniser whose `mix_is_mean`; it gives the same results.
 
     Args:
         asks_early: whether a group may be requested before a short backward pass.
     """
-
-    _weights: StageVector
 
     def __init__(self, *values: Any, asks_early: bool, **options: Any) -> None:
         super().__init__(*values, **options)
@@ -102,10 +98,12 @@ class GroupMeanMixer(Mixer):
 
     def _average_in_place(self, x: Tensor, group: Group) -> None:
         """Replace x with the group's mean; if that raises, x is unchanged."""
-        carrier = self._comm_context.carrier
-        if isinstance(carrier, SharedMemoryCarrier):
+        context = self._comm_context
+        carrier, slices = context.carrier, context.slices_of(x)
+        if isinstance(carrier, SharedMemoryCarrier) and len(slices) == 1:
             carrier.average_in_place(x, group.members, group.round, generations=group.generations, guard=self._guard)
             return
-        mean = self._comm_context.answer(Average(group, x))
+        means = list(context.slice_means(group, x))
         with self._guard:
-            x.copy_(mean)
+            for each, mean in zip(slices, means, strict=True):
+                each.copy_(mean)

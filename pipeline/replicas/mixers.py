@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from functools import partial
 from time import perf_counter
 from typing import Any, Protocol
@@ -25,7 +26,7 @@ from pipeline.replicas.comm_overlap import EarlyGradientsFactory, IncomingVector
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.health import NO_CHECKS, ReplicaHealth
 from pipeline.replicas.momentum import KeepMomentum, MomentumPolicy
-from pipeline.replicas.sync_driver import DEFERRED_ERRORS, CommContext, drive_generator
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS, UNGUARDED, CommContext, drive_generator
 from pipeline.stage.executor import NoMixer
 from pipeline.sync.comm_ops import CommGenerator, Payload
 from pipeline.sync.protocol import BaseSynchroniser
@@ -212,7 +213,7 @@ class Mixer:
                 group = self._comm_context.record_group(asked or self._comm_context.groups.ready(step, scope))
             except DEFERRED_ERRORS:
                 return
-        result = drive_generator(self._sync.mix(x, step, group, learning_rate=rate), self._comm_context)
+        result = self._drive_round(self._sync.mix(x, step, group, learning_rate=rate))
         if result is None or result is x:
             return
         self._health.after_round(result)
@@ -220,6 +221,11 @@ class Mixer:
             self._result = result
         else:
             self._add(result.sub_(x), step)
+
+    def _drive_round(self, generator: CommGenerator[Tensor]) -> Tensor | None:
+        """A blocking round may change the synchroniser's state in place; a joining replica must not copy half of it."""
+        guard = self._guard if self._sync.timing == "blocking" else UNGUARDED
+        return drive_generator(generator, self._comm_context, guard=guard)
 
     def _finish(self) -> None:
         if self._round is not None:
@@ -312,7 +318,9 @@ class ReceivingMixer(Mixer):
 class DirectMixer(Mixer):
     """Mixer for blocking rounds whose synchroniser `borrows_weights`.
 
-    Nothing changes the weights during such a round, so it reads them in place instead of from a snapshot.
+    Nothing changes the weights during such a round, so it reads them in place instead of from a snapshot. If the vector
+    is not one buffer, the round gets a temporary copy and averages in that. Either way it needs one copy of the vector,
+    at a time when the gradients have been freed.
     """
 
     _weights: StageVector
@@ -320,6 +328,17 @@ class DirectMixer(Mixer):
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
         self._x = self._x.new_empty(0)
+
+    @override
+    def mix(self) -> None:
+        super().mix()
+        if not self._sync.uses_servers and self._sync.scope(self.step + 1) is None:  # rare rounds keep no buffers
+            self._comm_context.communicator.memory.clear()
+
+    @override
+    def _drive_round(self, generator: CommGenerator[Tensor]) -> Tensor | None:
+        context = self._comm_context if self._weights.is_one_buffer else replace(self._comm_context, overwrites=True)
+        return drive_generator(generator, context, guard=self._guard)
 
     @override
     def _snapshot(self) -> Tensor:

@@ -25,6 +25,12 @@ class ReplicaState(Protocol):
     def read(self) -> Tensor:
         """Return a flat copy of the weights and running statistics, (n,)."""
 
+    def read_into(self, x: Tensor) -> None:
+        """Copy what `read` returns into `x`, (n,)."""
+
+    def distance(self, x: Tensor) -> float:
+        """Return the L2 distance between `x` and what `read` returns."""
+
     def write(self, x: Tensor) -> None:
         """Replace the weights and running statistics with `x`, (n,)."""
 

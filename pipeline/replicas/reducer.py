@@ -6,8 +6,8 @@ starts them in the same order, whichever of its gradients is ready first.
 As in DDP, a parameter that some replicas used gets the mean over all of them, and one that none used keeps a gradient
 of None, so that the optimiser skips it. The last bucket ends with one usage flag per parameter.
 
-In shared memory a gradient moves into its bucket as soon as it exists, and later backwards accumulate there, as with
-DDP's `gradient_as_bucket_view`. That saves more memory than mapping the other replicas' buckets adds.
+A gradient moves into its bucket as soon as it exists, and later backwards accumulate there, as with DDP's
+`gradient_as_bucket_view`. So the buckets take the place of the gradients, and cost no further copy of the weights.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class GradientReducer:
                 f"{self._weights.slots[index].name} got a second gradient in one backward, after its all-reduce had "
                 "begun; if the model checkpoints activations, give torch.utils.checkpoint use_reentrant=False"
             )
-        if self.uses_shared_memory and gradient is not None and not gradient.is_sparse:
+        if self._all_reduce.buckets and gradient is not None and not gradient.is_sparse:
             leaf.grad = self._fill(index, gradient)
         elif self._open:
             self._fill(index, gradient)
@@ -125,7 +125,7 @@ class GradientReducer:
             view.zero_()
             self._unused.append(index)
             self._used[index] = 0
-        elif not (self.uses_shared_memory and gradient.is_set_to(view)):
+        elif gradient.is_sparse or not gradient.is_set_to(view):
             with torch.no_grad():
                 view.copy_(gradient)
         return view

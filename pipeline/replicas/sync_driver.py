@@ -2,16 +2,22 @@
 
 generator  ── request (average, exchange, ask servers ...) ──►  CommContext: coordinator and peer-to-peer I/O
            ◄── reply, or a recoverable error ─────────────────
+
+A large vector is averaged one slice after another, so that the buffers of every carrier stay small. Each slice costs a
+network latency, which is why there are few. A mean does not depend on how its vector is sliced.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
+from itertools import count
+from math import ceil
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 import torch
@@ -43,6 +49,11 @@ from pipeline.sync.parameter_server.client import fan_out
 T = TypeVar("T")
 # Ignored in the middle of a step: the training loop meets them again where all stages can act on them together.
 DEFERRED_ERRORS = (Fenced, CoordinatorLost, TooFewReplicas)
+
+UNGUARDED = nullcontext()
+NUM_SLICES = 16  # of a vector, unless they would be smaller or larger than this:
+MIN_SLICE_BYTES, MAX_SLICE_BYTES = 4 << 20, 64 << 20
+PARTS_PER_SLICE = 1 << 8  # the numbers of `Average.part` that a slice keeps apart
 
 
 class MixTotals(NamedTuple):
@@ -149,6 +160,8 @@ class CommContext:
         copies: the number of servers that hold each slice.
         carrier: if set, moves the tensors of group operations in place of `communicator`.
         local_servers: if set, reaches the servers of this host through shared memory.
+        min_slice_bytes: a vector up to this size is averaged whole; the same on all replicas.
+        overwrites: an average may put the mean into its input's memory, and leaves garbage there if it fails.
     """
 
     groups: Groups
@@ -161,6 +174,8 @@ class CommContext:
     copies: int = 1
     carrier: Carrier | None = None
     local_servers: LocalServers | None = None
+    min_slice_bytes: int = MIN_SLICE_BYTES
+    overwrites: bool = False
 
     @property
     def replica_context(self) -> ReplicaContext:
@@ -186,7 +201,7 @@ class CommContext:
         match request:
             case Average(group, x, part):
                 self._check_live()
-                return carrier.average(x, group.members, group.round, part=part, generations=group.generations)
+                return self._average(group, x, part)
             case Locate():
                 return self.replica_context
             case Join(step):
@@ -196,9 +211,7 @@ class CommContext:
             case WaveDone(wave):
                 return self.groups.pushed(wave).result()
             case AskServers(like=Tensor() as like):
-                arriving = arriving or IncomingVector(
-                    self.communicator.memory.like(like) if like.is_cpu else torch.empty_like(like)
-                )
+                arriving = arriving or IncomingVector(self._vector_like(like))
                 self._ask_servers(request, arriving)
                 return arriving.x
             case AskServers():
@@ -215,6 +228,31 @@ class CommContext:
             if partners:
                 self.stats.record_group(1 + len(partners), [self.pipeline, *partners])
         return received
+
+    def slices_of(self, x: Tensor) -> Sequence[Tensor]:
+        """Return the views in which x, (n,), is averaged."""
+        if x.nbytes <= self.min_slice_bytes or x.dim() != 1:
+            return (x,)
+        number = max(min(ceil(x.nbytes / self.min_slice_bytes), NUM_SLICES), ceil(x.nbytes / MAX_SLICE_BYTES))
+        return torch.split(x.detach(), ceil(len(x) / number))
+
+    def slice_means(self, group: Group, x: Tensor, part: int = 0) -> Iterator[Tensor]:
+        """Yield the group's mean of each of `slices_of(x)`, as a new tensor; raises as `Carrier.average`."""
+        carrier: Carrier = self.carrier or self.communicator
+        for number, each in zip(count(part, PARTS_PER_SLICE), self.slices_of(x), strict=False):
+            yield carrier.average(each, group.members, group.round, part=number, generations=group.generations)
+
+    def _average(self, group: Group, x: Tensor, part: int) -> Tensor:
+        means = self.slice_means(group, x, part)
+        if len(self.slices_of(x)) == 1:
+            return next(means)
+        result = x.detach() if self.overwrites else self._vector_like(x)
+        for target in self.slices_of(result):
+            target.copy_(next(means))
+        return result
+
+    def _vector_like(self, x: Tensor) -> Tensor:
+        return self.communicator.memory.like(x) if x.is_cpu else torch.empty_like(x)
 
     def _check_live(self) -> None:
         """Raise `Fenced` if this pipeline was declared lost: its weights are stale, and no group waits for it."""
@@ -261,17 +299,23 @@ class CommContext:
 
 
 def drive_generator(
-    generator: CommGenerator[T], comm_context: CommContext, arriving: IncomingVector | None = None
+    generator: CommGenerator[T],
+    comm_context: CommContext,
+    arriving: IncomingVector | None = None,
+    *,
+    guard: AbstractContextManager[Any] = UNGUARDED,
 ) -> T | None:
     """Run a communication generator to its end and return its result, or None if a fault has aborted it.
 
     Args:
         arriving: receives the vector from the servers piece by piece (`BaseSynchroniser.overlaps_pull`).
+        guard: held while the generator computes, but not while its requests are performed.
     """
     reply: Callable[[], Request] = lambda: next(generator)  # noqa: E731
     while True:
         try:
-            request = reply()
+            with guard:
+                request = reply()
         except StopIteration as end:
             result: T = end.value
             return result

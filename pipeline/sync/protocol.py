@@ -79,10 +79,13 @@ class BaseSynchroniser(OldNames):
         one_vote_each: `combine` does not weight the replicas' gradients by their numbers of samples.
         reports_unused: `combine_without` replaces `combine` when some parameters have no gradient.
 
-    Two further attributes save copies of the weights. They are promises about a class's own methods, so a subclass or
+    Three further attributes save copies of the weights. They are promises about a class's own methods, so a subclass or
     a wrapper has to repeat them (`declares`):
 
-        borrows_weights: no method keeps a reference to its x, which may therefore be the live weights.
+        borrows_weights: no method keeps a reference to its x, or reads it after averaging it. So x may be the live
+            weights, or a copy that the average overwrites.
+        state_on_host: `state` returns live tensors in host memory, and `begin` sets up nothing else. They are loaded in
+            place, and `begin` is not repeated once they exist.
         mix_is_mean: `mix` is the group's mean and nothing else, so the mixer may compute it without calling `mix`.
     """
 
@@ -103,6 +106,7 @@ class BaseSynchroniser(OldNames):
     one_vote_each: bool = False
     reports_unused: bool = False
     borrows_weights: bool = False
+    state_on_host: bool = False
     mix_is_mean: bool = False
 
     def describe(self, stages: int, pipelines: int) -> str:
@@ -255,15 +259,17 @@ class GradientSynchroniser(BaseSynchroniser):
     equal_batches: bool = True
 
 
-def declares(sync: BaseSynchroniser, promise: Literal["borrows_weights", "mix_is_mean"]) -> bool:
+def declares(sync: BaseSynchroniser, promise: Literal["borrows_weights", "state_on_host", "mix_is_mean"]) -> bool:
     """Return whether the body of the synchroniser's own class sets this attribute."""
     return vars(type(sync)).get(promise) is True
 
 
 def begin_anew(sync: BaseSynchroniser, x: Tensor, parts: Sequence[Part], context: ReplicaContext) -> None:
-    """Call `sync.begin` with the weights x, (weights,), and preserve its state tensors across the call."""
+    """Call `sync.begin` with the live weights x, (weights,), and preserve its state tensors across the call."""
+    if declares(sync, "state_on_host") and sync.state():
+        return
     state = {name: tensor.clone() for name, tensor in sync.state().items()}
-    sync.begin(x, parts, context)
+    sync.begin(x if declares(sync, "borrows_weights") else x.clone(), parts, context)
     if state:
         sync.load_state(state)
 

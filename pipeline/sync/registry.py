@@ -9,13 +9,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
+from pipeline.core.memory_footprint import Footprint
 from pipeline.core.plugins import is_plugin, read_constant, search_directories
 from pipeline.core.registry import FilteredNames, RegistryEntry
 
 ALLREDUCE = "allreduce"
 DEFAULT_TREE = "chain"  # default topology of algorithms that need a tree
-AVERAGING = Footprint(3, 3, 4)  # of stateless weight averaging
+AVERAGING = Footprint(3, 3, 4)  # of stateless averaging of a copy of the weights
+IN_PLACE = Footprint(0.2, 0.2, 1.2)  # of averaging the live weights: the mean replaces the freed gradients
 ONE_VECTOR = Footprint(1, 1, 1)
 Given = Callable[[str], "str | bool | None"]  # settings field -> its value, if one was given
 
@@ -39,7 +40,6 @@ class SynchroniserEntry(RegistryEntry):
         footprint: its memory with the default compressor and two neighbours, as `bench/sync_memory.py` measures it.
         neighbour: the memory that each further gossip neighbour adds.
         whole_mean: on the complete graph it runs a chunked all-reduce, so neighbours add no memory.
-        varying: the memory added when there are enough replicas for groups of several sizes.
     """
 
     elastic: bool = True
@@ -57,7 +57,6 @@ class SynchroniserEntry(RegistryEntry):
     footprint: Footprint = AVERAGING
     neighbour: Footprint = ONE_VECTOR
     whole_mean: bool = False
-    varying: Footprint = NO_FOOTPRINT
 
 
 CHOCO = SynchroniserEntry(
@@ -78,7 +77,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         "update, at the speed of the slowest replica",
         elastic=False,
         mixes=False,
-        footprint=Footprint(1, 1, 1),
+        footprint=Footprint(0, 0, 1),  # the buckets hold the gradients
     ),
     "preduce": SynchroniserEntry(
         entry_point="pipeline.sync.factory:partial_reduce",
@@ -86,7 +85,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         "within a group of replicas that are ready. The groups connect all replicas within `--connect-within` "
         "rounds. `--overlap-sync` averages during the next step, so that no replica waits",
         short=True,
-        varying=Footprint(0.8, 0.8, 0.8),  # buffers for pairs (whole vectors) and larger groups (chunks)
+        footprint=Footprint(1.2, 1.2, 1.2),  # the means of the slices; the rest is the carrier's
     ),
     "adpsgd": SynchroniserEntry(
         entry_point="pipeline.sync.factory:adpsgd",
@@ -102,7 +101,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         "al., 2020), `--outer diloco` (Douillard et al., 2023), `--sync-momentum`",
         short=True,
         local=True,
-        footprint=Footprint(3, 2, 4),
+        footprint=IN_PLACE,
     ),
     "ef_sgd": SynchroniserEntry(
         entry_point="pipeline.sync.factory:ef_sgd",

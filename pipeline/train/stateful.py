@@ -36,7 +36,7 @@ from pipeline.stage.optim.state import allocate_state, built_in_state, state_key
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import Home
 from pipeline.stage.weights import parameter_refs
-from pipeline.sync.protocol import BaseSynchroniser
+from pipeline.sync.protocol import BaseSynchroniser, declares
 from pipeline.train.lr.plateau import Plateau
 
 logger = get_logger(__name__)
@@ -360,11 +360,15 @@ class SynchroniserState:
     def __init__(self, sync: BaseSynchroniser, vector: StageVector) -> None:
         self._sync, self._vector = sync, vector
         self.kinds = frozenset(f"sync.{key}" for key in sync.state_keys)
+        self._targets: dict[str, Tensor] = {}  # the vectors that are being loaded
 
     def tensors(self) -> dict[str, Tensor]:
+        return self._by_parameter(self._sync.state())
+
+    def _by_parameter(self, vectors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         return {
             f"sync.{name}.{key}": part
-            for key, flat in self._sync.state().items()
+            for key, flat in vectors.items()
             for name, part in self._vector.parameters(flat).items()
         }
 
@@ -375,20 +379,16 @@ class SynchroniserState:
         return kind in self.kinds
 
     def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
-        """Return views of new vectors; if any part of a vector is offered, all its parts are required."""
+        """Return views of whole vectors; if any part of a vector is offered, all its parts are required."""
         keys = sorted({name.rpartition(".")[2] for name in shapes if self.accepts(kind_of(name))})
-        return {
-            f"sync.{name}.{key}": part
-            for key in keys
-            for name, part in self._vector.parameters(self._vector.empty()).items()
-        }
+        on_host = declares(self._sync, "state_on_host")
+        live = self._sync.state() if on_host else {}
+        self._targets = {key: live[key] if key in live else self._vector.empty(on_host=on_host) for key in keys}
+        return self._by_parameter(self._targets)
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        by_key: dict[str, dict[str, Tensor]] = {}
-        for full, tensor in tensors.items():
-            name, _, key = full.removeprefix("sync.").rpartition(".")
-            by_key.setdefault(key, {})[name] = tensor
-        self._sync.load_state({key: self._vector.joined(parts) for key, parts in by_key.items()})
+        filled, self._targets = self._targets, {}
+        self._sync.load_state(filled if tensors else {})
         self._sync.load_values(values)
 
 
@@ -412,6 +412,12 @@ class StageReplicaState:
 
     def read(self) -> Tensor:
         return StageVector(self._stage, buffers=True).read()
+
+    def read_into(self, x: Tensor) -> None:
+        StageVector(self._stage, buffers=True).read_into(x)
+
+    def distance(self, x: Tensor) -> float:
+        return StageVector(self._stage, buffers=True).distance(x)
 
     def write(self, x: Tensor) -> None:
         with self._guard:

@@ -26,12 +26,19 @@ class Counters:
         pcie: bytes copied, by "file:line H2D|D2H pinned|pageable compute|side" (the last word is the stream).
         copies: the number of those copies, by the same keys.
         faults: faults that cannot be raised where they happen, such as memory that is freed too early.
+        device_bytes, peak_device_bytes: the memory of all device tensors, now and at most.
     """
 
     waits: Counter[str] = field(default_factory=Counter)
     pcie: Counter[str] = field(default_factory=Counter)
     copies: Counter[str] = field(default_factory=Counter)
     faults: list[str] = field(default_factory=list)
+    device_bytes: int = 0
+    peak_device_bytes: int = 0
+
+    def allocate(self, nbytes: int) -> None:
+        self.device_bytes += nbytes
+        self.peak_device_bytes = max(self.peak_device_bytes, self.device_bytes)
 
 
 counters = Counters()

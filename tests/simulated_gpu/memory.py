@@ -18,6 +18,8 @@ class Memory:
 
     def __init__(self, host: UntypedStorage | None = None, stream: Stream | None = None) -> None:
         self.host, self.stream = host, stream
+        self.nbytes = 0 if host is None else host.nbytes()
+        counters.allocate(self.nbytes)
         self.recorded: set[int] = set()  # streams given to record_stream
         # stream id -> (first byte, end, is a write) -> (tick, operation)
         self._accesses: dict[int, dict[tuple[int, int, bool], tuple[int, str]]] = {}
@@ -44,6 +46,7 @@ class Memory:
         """The caching allocator gives freed memory to the next operation on the stream that allocated it."""
         if self.stream is None:
             return
+        counters.allocate(-self.nbytes)
         for other, accesses in self._accesses.items():
             if other != self.stream.id and other not in self.recorded:
                 tick, what = max(accesses.values())

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 from pipeline.hetero.slowdowns import Slowdowns
+from pipeline.replicas.sync_driver import MIN_SLICE_BYTES
 from pipeline.schedules.config import V_SHAPED
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.events.fake_weights import FakeWeights
@@ -74,6 +75,7 @@ class VirtualJob:
     lagged_norm: bool = False
     ordered: bool = False
     replica_transport: str = "tcp"
+    min_slice_bytes: int = MIN_SLICE_BYTES
     seed: int = 0
     timeout_s: float = 60.0
 

@@ -194,6 +194,7 @@ class VirtualWorker:
         self.elastic_group.client = self.client
         self.elastic_group.servers, self.elastic_group.copies = dict(run.servers.addresses), job.server_replicas
         self.elastic_group.shares = sharding.even(len(run.servers.stores) or 1)
+        self.elastic_group.min_slice_bytes = job.min_slice_bytes
         p2p.on_broken = self.client.suspect
         if job.has_fault("stuck"):
             self.client.report_rounds(p2p.current_round)
@@ -406,6 +407,12 @@ class VirtualWorker:
 
     def read(self) -> Tensor:
         return self.numbers.read()
+
+    def read_into(self, x: Tensor) -> None:
+        self.numbers.read_into(x)
+
+    def distance(self, x: Tensor) -> float:
+        return float(self.numbers.x.dist(x))
 
     def write(self, x: Tensor) -> None:
         self.numbers.write(x)

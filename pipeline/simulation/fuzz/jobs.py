@@ -68,6 +68,7 @@ from pipeline.sync.protocol import BaseSynchroniser
 
 RERUN_EVERY = 10  # every tenth job is run a second time
 STUCK_TIMEOUT_S = 6.0  # --timeout of jobs with stuck pipelines
+ONE_ELEMENT = 8  # bytes: half of the jobs average their weights in slices of this size
 SERVERS = 3  # in jobs with replicated shards
 LONGEST_S = 300.0  # virtual seconds; far more than any of these jobs needs
 SYNCS: Mapping[str, Callable[[], BaseSynchroniser]] = {
@@ -163,6 +164,8 @@ def random_case(seed: int) -> Case:
     case = _random_job(seed)
     count = (0, 0, 1, 1, 2, 4)[draw(seed, 7) % 6]
     faults = (*case.job.faults, *(_coordinator_fault(case.job, number) for number in range(count)))
+    if draw(seed, 14) % 2:
+        case = case.but(min_slice_bytes=ONE_ELEMENT)
     if case.job.checkpoint_every is not None:
         case = case.but(interruptible=True)
         faults += tuple(_interrupt(case.job, number) for number in range(draw(seed, 12) % 4))
@@ -389,7 +392,7 @@ def smaller(case: Case) -> Iterator[Case]:
         yield case.but(faults=job.faults[:at] + job.faults[at + 1 :])
     usual = Case.of()
     options = ("rules", "hetero", "delay_s", "accumulate", "checkpoint_every", "microbatches", "schedule", "sync")
-    for name in (*options, "replica_transport", "ordered", "interruptible"):
+    for name in (*options, "replica_transport", "ordered", "interruptible", "min_slice_bytes"):
         if name in overrides:
             yield case.but(**{name: DEFAULTS.get(name, getattr(usual.job, name))})
     for name, least in (("epochs", 1), ("stages", 1), ("pipelines", 1), ("samples", 20)):

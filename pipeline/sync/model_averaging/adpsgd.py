@@ -72,4 +72,4 @@ class MatchedAdPsgd(GroupMean):
 
     partners: Partners = "matching"
     equal_batches: bool = True
-    mix_is_mean = True
+    borrows_weights = mix_is_mean = True

@@ -66,6 +66,8 @@ class LocalSgd(BaseSynchroniser):
 
     partners: Partners = "all"
     equal_batches: bool = True
+    borrows_weights: bool = True
+    state_on_host: bool = True
 
     def __init__(self, plan: LocalSteps, outer: OuterOptimiser | None = None) -> None:
         self._plan, self._outer = plan, outer
@@ -98,7 +100,7 @@ class LocalSgd(BaseSynchroniser):
         if self._outer is None:
             return mean
         if step > self._plan.initial_steps:
-            return self._outer.step(mean, learning_rate)
+            return self._outer.step(mean, learning_rate, in_place=mean is not x)
         self._outer.restart(mean)
         return mean
 

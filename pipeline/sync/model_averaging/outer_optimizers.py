@@ -5,6 +5,7 @@
        '--- outer step, with its own momentum ----------'--> x, the next anchor
 
 Anchor and momentum depend only on means, so they are equal on all replicas. With no momentum and a rate of 1, x = m.
+They stay in host memory, and visit the weights' device a slice at a time.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ import torch
 from torch import Tensor
 
 ANCHOR = "anchor"
+CPU_SLICE, GPU_SLICE = 1 << 16, 1 << 22  # the most elements of an outer step at a time
+MIN_SLICES = 32  # of a vector on a GPU, since a rule makes several temporaries
 
 
 class OuterRule(Protocol):
@@ -82,22 +85,29 @@ class OuterOptimiser:
         skipped.
         """
         self._weights = x.numel() if weights is None else weights
-        self._anchor = x[: self._weights].clone()
+        self._anchor = self._momentum = None  # first, so that two sets are never held
+        self._anchor = x[: self._weights].to("cpu", copy=True)
         self._momentum = torch.zeros_like(self._anchor)
 
     def restart(self, x: Tensor) -> None:
         """Reset the anchor and momentum after an average or broadcast that was not an outer step."""
         self.begin(x, self._weights)
 
-    def step(self, mean: Tensor, learning_rate: float) -> Tensor:
-        """Apply one outer step, and return the weights to continue with as a new tensor."""
+    def step(self, mean: Tensor, learning_rate: float, *, in_place: bool = False) -> Tensor:
+        """Apply one outer step, and return the weights to continue with: as a new tensor, or `in_place` of `mean`."""
+        result = mean if in_place else mean.clone()
         if self._anchor is None or self._momentum is None:
             self.restart(mean)
-            return mean.clone()
+            return result
         count = self._anchor.numel()
-        moved, self._momentum = self._rule(self._anchor, mean[:count], self._momentum, learning_rate)
-        self._anchor = moved
-        return torch.cat([moved, mean[count:]])
+        size = CPU_SLICE if mean.is_cpu else min(GPU_SLICE, max(CPU_SLICE, count // MIN_SLICES))
+        vectors = (result[:count], self._anchor, self._momentum)
+        for x, anchor, momentum in zip(*(torch.split(each, size) for each in vectors), strict=True):
+            moved, new_momentum = self._rule(anchor.to(x.device), x, momentum.to(x.device), learning_rate)
+            anchor.copy_(moved)
+            momentum.copy_(new_momentum)
+            x.copy_(moved)
+        return result
 
     @property
     def state_keys(self) -> frozenset[str]:
@@ -113,7 +123,11 @@ class OuterOptimiser:
         if ANCHOR not in tensors:
             self._anchor = self._momentum = None
             return
-        self._anchor = tensors[ANCHOR].clone()
-        momentum = tensors.get(self._rule.momentum_name)
-        self._momentum = torch.zeros_like(self._anchor) if momentum is None else momentum.clone()
+        anchor, momentum = tensors[ANCHOR], tensors.get(self._rule.momentum_name)
+        if anchor is not self._anchor:  # else it was loaded in place
+            self._anchor = anchor.to("cpu", copy=True)
+        if momentum is None:
+            self._momentum = torch.zeros_like(self._anchor)
+        elif momentum is not self._momentum:
+            self._momentum = momentum.to("cpu", copy=True)
         self._weights = self._anchor.numel()

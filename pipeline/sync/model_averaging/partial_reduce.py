@@ -21,4 +21,4 @@ class PartialReduce(GroupMean):
     """Averages the weights after every update, within a group of ready replicas."""
 
     timing: Timing = "blocking"
-    mix_is_mean = True
+    borrows_weights = mix_is_mean = True

@@ -12,30 +12,35 @@ from pipeline.replicas.carrier import mixes_on_device
 from pipeline.sync import make_synchroniser
 from pipeline.sync.config import GossipConfig, SyncConfig
 from pipeline.sync.decentralized.base import topology_of
-from pipeline.sync.registry import AVERAGING, GOSSIPING, SERVED, SYNCHRONISERS
+from pipeline.sync.registry import AVERAGING, GOSSIPING, IN_PLACE, SERVED, SYNCHRONISERS
 
 RING_NEIGHBOURS = 2  # neighbours
-NCCL_SCRATCH = Footprint(0, 1, 0)  # a round's received tensors are on the GPU, next to the result
-OUTER = Footprint(2, 7, 6)
+NCCL_SCRATCH = Footprint(0, 1, 0)  # gossip receives whole tensors on the GPU; an average, only slices
+OUTER = Footprint(2, 2, 2)  # anchor and momentum, in host memory
 QUASI_GLOBAL = Footprint(2, 3, 2)
 
 
-def sync_footprint(settings: SyncConfig, pipelines: int, *, moments: int) -> Footprint:
+def sync_footprint(settings: SyncConfig, pipelines: int, *, moments: int, on_gpu: bool = False) -> Footprint:
     """Return the footprint of one of `pipelines` replicas; a custom synchroniser is assumed to average weights.
 
     Args:
         moments: the optimiser's state values per weight.
+        on_gpu: count only the memory of a GPU that holds the weights, and not that of its host.
     """
     name = settings.synchroniser
     if pipelines == 1 and name not in SERVED:
         return NO_FOOTPRINT
     known = SYNCHRONISERS.get(name)
-    found = AVERAGING if known is None else known.footprint.plus(known.varying, pipelines > 2)
+    found = AVERAGING if known is None else known.footprint
+    if name == "preduce" and (settings.overlap_sync or on_gpu):
+        found = AVERAGING if settings.overlap_sync else IN_PLACE
+    if name == "local_sgd" and settings.team > 1:
+        found = AVERAGING
     if name in GOSSIPING:
         found = found.plus(SYNCHRONISERS[name].neighbour, _num_neighbours(settings, pipelines) - RING_NEIGHBOURS)
     averaged = 1 + moments * (settings.sync_momentum == "average")
-    found = found.plus(NCCL_SCRATCH, averaged * _mixes_over_nccl(settings))
-    found = found.plus(OUTER, settings.outer != "none")
+    found = found.plus(NCCL_SCRATCH, averaged * (name in GOSSIPING and _mixes_over_nccl(settings)))
+    found = found.plus(OUTER, settings.outer != "none" and not on_gpu)
     found = found.plus(QUASI_GLOBAL, settings.sync_momentum == "quasi-global")
     return found.plus(Footprint(3, 3, 3), moments * (settings.sync_momentum == "average"))  # sent, received, mixed
 

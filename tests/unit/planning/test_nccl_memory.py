@@ -59,7 +59,7 @@ def test_the_search_leaves_room_for_early_receives(stages, norm):
         assert (ordered - plain)[stage, stage, stage + 1] >= after[stage] - before[stage]
 
 
-@pytest.mark.parametrize(("sync", "scratch"), [("preduce", 1), ("d_psgd", 1), ("adpsgd", 0)])
+@pytest.mark.parametrize(("sync", "scratch"), [("preduce", 0), ("d_psgd", 1), ("adpsgd", 0)])
 def test_the_scratch_buffer_counts_where_nccl_carries_the_rounds(sync, scratch):
     tcp, nccl = (sync_footprint(Settings(sync=sync, replica_transport=each), 4, moments=1) for each in ("tcp", "nccl"))
     assert nccl == tcp._replace(exchange=tcp.exchange + scratch)

@@ -79,7 +79,8 @@ class Members:
                 {p2p.pipeline: p2p.address for p2p in self.p2ps if p2p.pipeline != pipeline}, {pipeline: 1}, 0
             )
             self.p2ps[member].lost(pipeline, 1)
-            self.carriers[member].forget(pipeline)
+            if self.carriers[member] is not self.p2ps[member]:
+                self.carriers[member].forget(pipeline)
 
 
 @contextlib.contextmanager

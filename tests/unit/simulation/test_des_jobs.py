@@ -130,7 +130,8 @@ def test_regression_cases_keep_all_invariants(story: str) -> None:
 def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:
     case = random_case(seed)
     faults = tuple(fault for fault in case.job.faults if fault.pipeline != COORDINATOR)
-    assert not first_violation(case.but(ordered=False, replica_transport="tcp", interruptible=False, faults=faults))
+    as_found = {"ordered": False, "replica_transport": "tcp", "interruptible": False, "min_slice_bytes": 1 << 20}
+    assert not first_violation(case.but(**as_found, faults=faults))
 
 
 @pytest.mark.parametrize("sync, mixer", [("preduce", GroupMeanMixer), ("hetpipe", DirectMixer), ("adpsgd", Mixer)])
