@@ -103,9 +103,16 @@ class WorkQueue:
             self._next = stop
 
     def cut(self, stride: int) -> None:
-        """End the segment after the fewest multiples of `stride` batches, at least one, that cover those granted."""
+        """End the segment after the fewest multiples of `stride` batches, at least one, that cover those granted.
+
+        It is not ended with less than a stride left. An epoch's last update may have some batches more than a stride,
+        and the step schedule has no position among them.
+        """
         strides = max(1, ceil((self._granted - self._first) / stride))
-        end = self.end = min(self.end, self._first + strides * stride)
+        end = self._first + strides * stride
+        if end + stride > self.end:
+            return
+        self.end = end
         self._next, self._stop = min(self._next, end), min(self._stop, end)
         self._returned = sorted(batch_index for batch_index in self._returned if batch_index < end)
         for share in self._shares:

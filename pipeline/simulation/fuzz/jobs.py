@@ -34,6 +34,7 @@ import torch
 from pipeline.core.peers import server
 from pipeline.core.stateless_rng import draw
 from pipeline.core.topologies.topology import read_topology
+from pipeline.errors import UserError
 from pipeline.hetero.parse import parse_profile
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.parameter_server.shard_store import LedgerEntry
@@ -266,6 +267,8 @@ def first_violation(case: Case) -> str:
     try:
         run.run(LONGEST_S)
     except Exception as error:
+        if isinstance(error, UserError) and "not finite" in str(error) and _may_stay_diverged(case.job):
+            return ""  # a compressor ends such a job
         return f"an error: {type(error).__name__}: {error}"
     violation = next(_violations(case, run), "")
     if (
@@ -280,6 +283,11 @@ def first_violation(case: Case) -> str:
 def _harmful_faults(job: VirtualJob) -> list[Fault]:
     """Return the faults that may cost a pipeline or a server."""
     return [fault for fault in job.faults if fault.pipeline != COORDINATOR and fault.kind != "checkpoint"]
+
+
+def _may_stay_diverged(job: VirtualJob) -> bool:
+    """Return whether other faults may leave a pipeline that has diverged without a healthy one to copy."""
+    return job.has_fault("diverged") and len(_harmful_faults(job)) > 1
 
 
 def _violations(case: Case, run: JobRun) -> Iterator[str]:
@@ -335,11 +343,9 @@ def _hang_violations(job: VirtualJob, run: JobRun) -> Iterator[str]:
 
 
 def _replica_violations(case: Case, run: JobRun, *, losses: bool) -> Iterator[str]:
-    # Other faults may leave a pipeline that has diverged without a healthy one to copy.
-    spared = len(_harmful_faults(case.job)) == 1
     for (segment, stage), found in run.means.items():
         if any(x.isnan().any() for x in found):
-            if spared or not case.job.has_fault("diverged"):
+            if not _may_stay_diverged(case.job):
                 yield f"the average of stage {stage} in segment {segment} is NaN"
         elif any(not torch.equal(x, found[0]) for x in found):
             yield f"replicas of stage {stage} differ after the average of segment {segment}"

@@ -37,6 +37,15 @@ def test_random_jobs_keep_all_invariants(part: int) -> None:
 
 
 REGRESSIONS = {
+    "a segment was ended among the surplus batches of an epoch's last update, and that update was repeated": (
+        '{"seed": 52000446, "microbatches": 4, "samples": 20, "interruptible": true, '
+        '"faults": [[0.00886, "checkpoint", 0, 0, 0.0]]}'
+    ),
+    "the only healthy pipeline was lost before the diverged one had copied it, and a compressor ended the job": (
+        '{"seed": 52000156, "sync": "deep-squeeze", "stages": 2, "microbatches": 4, "samples": 90, "epochs": 2, '
+        '"hetero": "slow:pipeline=0,factor=5", '
+        '"faults": [[0.124, "frozen", 0, 1, 0.6], [0.0355, "diverged", 1, 0, 0.5]]}'
+    ),
     "who came late waited for a meeting that the only one who was to have it did not live to see": (
         '{"seed": 700, "sync": "choco", "stages": 3, "pipelines": 3, "samples": 45, "delay_s": 0.005, '
         '"faults": [[0.0645, "killed", 1, 0, 0.0], [0.135, "frozen", 2, 0, 1.2], [0.014, "frozen", 1, 2, 1.2], '
