@@ -21,7 +21,7 @@ from pipeline.models.replay.batch import BatchFormat, Loss
 from pipeline.models.replay.chunked_head import ChunkedHead
 from pipeline.models.replay.intercept import Compute, Unit, UnitSeeds
 from pipeline.models.replay.meta import Stored
-from pipeline.models.replay.outputs import with_recording
+from pipeline.models.replay.outputs import active_recorder, with_recording
 from pipeline.models.replay.plan import EXTRA_STATE, Plan
 from pipeline.models.replay.redirect import GpuRedirect
 from pipeline.models.replay.released import Released, give_value, release
@@ -345,8 +345,8 @@ class Segment:
         """Return the next stage's inputs, or the loss and the metrics; see `Run`."""
         instance, recipe = self.instance, self.instance.recipe
         instance.before_forward()
-        is_last = self._blocks.stop == len(instance.plan.starts)
-        with self._redirect(), recipe.head.deferring(instance.model) if is_last else nullcontext():
+        defers = self._blocks.stop == len(instance.plan.starts) and active_recorder() is None
+        with self._redirect(), recipe.head.deferring(instance.model) if defers else nullcontext():
             if self._shell is None:
                 batch, loss = recipe.batches.unflatten(inputs), with_recording(recipe.loss)
                 if instance.is_compiled and self._compute is _plainly:
