@@ -24,6 +24,10 @@ COMMANDS: dict[str, RegistryEntry] = {
     "report": RegistryEntry(
         entry_point="heturun.commands.report:main", help="build an HTML report from comparisons or training runs"
     ),
+    "export": RegistryEntry(
+        entry_point="heturun.commands.export:main",
+        help="write the model in a checkpoint as files that its library loads",
+    ),
     "profile": RegistryEntry(
         entry_point="heturun.commands.profile:main",
         help="measure per-block compute and memory, and the links between hosts",

@@ -6,6 +6,7 @@ import argparse
 import os
 import re
 import secrets
+import shutil
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING
 from heturun.commands import COMMANDS
 from pipeline.cluster.slurm_env import in_job, step_tasks
 from pipeline.core.config.output import GRACE_VARIABLE
-from pipeline.core.extra_arguments import USER_ARGS
+from pipeline.core.extra_arguments import COLUMNS, USER_ARGS
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, MAX_TIMEOUT_S, check_limit
 from pipeline.core.options.argparser import Parser
 from pipeline.core.registry import did_you_mean
@@ -203,6 +204,8 @@ def _plan(options: argparse.Namespace, real_command: list[str], allocation: Allo
         timeout_s=options.timeout,
         own_bin=os.path.dirname(sys.executable),
     )
+    if columns := shutil.get_terminal_size((0, 0)).columns:
+        env.setdefault(COLUMNS, str(columns))
     process_plan = plan.plan_job(
         cluster,
         layout,

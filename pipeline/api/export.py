@@ -1,6 +1,6 @@
 """Write trained weights in the format that the model's own ecosystem loads.
 
-transformers     a `save_pretrained` directory with the config
+transformers     a `save_pretrained` directory with the config, and the tokenizer or processor
 peft             a directory with the adapter alone
 anything else    one safetensors file that `load_state_dict` takes strictly; also for any path that ends in .safetensors
 """
@@ -31,7 +31,7 @@ from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel, owner_of
 from pipeline.models.module_copies import with_tensors
 from pipeline.models.replay.cut import CutModel
-from pipeline.models.replay.units import named_state
+from pipeline.models.replay.units import copy_modules, named_state
 from pipeline.stage.state_dict import EXTRA_STATE, packed
 
 logger = get_logger(__name__)
@@ -48,11 +48,13 @@ def export_model(
     path: str | os.PathLike[str],
     *,
     init: str | None = None,
+    processing_class: Any = False,
 ) -> Path:
     """Write `model` with these weights in place of its own; return the file or directory that was written.
 
     Args:
         init: where the initial weights came from. An adapter that is exported there leaves them in place.
+        processing_class: the tokenizer or processor of a directory; None to say that there is none, False not to.
 
     Raises:
         UserError: the weights are not finite, or the path cannot be written.
@@ -65,18 +67,65 @@ def export_model(
     if isinstance(source, LayeredModel):
         tied = {name: weights[owner_of(source, name)] for name in source.ties}
         tensors = {name: each for name, each in weights.items() if not name.endswith(IS_NONE)}
-        written = _write_state(_finite(tensors | tied), target)
+        written = _write_state(_finite(tensors | tied), target, processing_class)
         write_config(transformers_config(source), written)
         return written
-    values = values_by_id(source, weights)
-    twins = {id(each): like(each, values[id(each)]) for _, each in named_state(source) if id(each) in values}
-    trained = with_tensors(source, lambda tensor: twins.get(id(tensor), tensor))
+    trained = with_tensors(source, _twins(source, weights))
     put_missing_state(trained, weights)
     trained.register_state_dict_post_hook(_pack_extra_state)  # type: ignore[no-untyped-call]
     _finite(dict(trained.named_parameters()))
     if not hasattr(trained, "save_pretrained") or target.suffix == ".safetensors":
-        return _write_state(trained.state_dict(), target)
-    return _write_directory(partial(_save_pretrained, trained, target), target, init)
+        return _write_state(trained.state_dict(), target, processing_class)
+    if processing_class is None:
+        logger.info(f"{target} gets no tokenizer or processor; to include one, give processing_class=")
+    return write_directory(partial(_save_pretrained, trained, target), target, init, processing_class)
+
+
+def whole_model(model: nn.Module | LayeredModel, weights: Mapping[str, Any]) -> nn.Module:
+    """Return a copy of `model` with these weights, in evaluation mode. It shares no memory with `model`.
+
+    Raises:
+        UserError: the model consists of hand-written blocks.
+    """
+    source = model.recipe.template if isinstance(model, CutModel) else model
+    if isinstance(source, LayeredModel):
+        raise UserError("result.model needs an nn.Module, and this model is hand-written blocks; use result.weights")
+    own = {
+        each.untyped_storage().data_ptr()
+        for each in source.parameters()
+        if type(each.data) is Tensor and not each.is_meta
+    }
+    weights = {name: packed(each) for name, each in weights.items()}
+    weights |= {name: each.clone() for name, each in weights.items() if each.untyped_storage().data_ptr() in own}
+    twin = _twins(source, weights)
+    try:
+        whole = copy_modules(source, twin)  # which also binds the methods that attributes hold to the copy
+    except UserError:
+        whole = with_tensors(source, twin)
+    put_missing_state(whole, weights)
+    return whole.eval()
+
+
+def _twins(model: nn.Module, weights: Mapping[str, Tensor]) -> Callable[[Tensor], Tensor]:
+    """Return the function from each of a model's tensors to its counterpart in a copy with these weights."""
+    values = values_by_id(model, weights)
+    twins = {id(each): like(each, values[id(each)]) for _, each in named_state(model) if id(each) in values}
+
+    def twin(tensor: Tensor) -> Tensor:
+        is_kept = id(tensor) in twins or tensor.is_meta or isinstance(tensor, nn.Parameter)
+        return twins.get(id(tensor), tensor) if is_kept else tensor.detach().to("cpu", copy=True)
+
+    return twin
+
+
+def save_processing_class(processing_class: Any, directory: Path) -> None:
+    """Save a tokenizer or processor; if that fails for any reason but the disk, only warn, to keep the weights."""
+    try:
+        processing_class.save_pretrained(str(directory))
+    except OSError:
+        raise
+    except Exception as error:
+        logger.warning(f"warning: {type(processing_class).__name__} was not saved ({one_line(error)})")
 
 
 def _save_pretrained(model: nn.Module, target: Path, directory: Path) -> None:
@@ -89,7 +138,7 @@ def _save_pretrained(model: nn.Module, target: Path, directory: Path) -> None:
     except Exception as error:
         shutil.rmtree(directory)
         directory.mkdir()
-        _write_file(model.state_dict(), directory / WEIGHTS_FILE)
+        write_file(model.state_dict(), directory / WEIGHTS_FILE)
         logger.warning(
             f"warning: save_pretrained failed ({one_line(error)}); {target / WEIGHTS_FILE} has the weights alone, "
             "for load_state_dict"
@@ -115,13 +164,19 @@ def _finite(weights: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
     return weights
 
 
-def _write_state(state: Mapping[str, Tensor], target: Path) -> Path:
-    if not target.is_dir():
-        return _write_file(state, target)
-    return _write_directory(lambda directory: _write_file(state, directory / WEIGHTS_FILE), target) / WEIGHTS_FILE
+def _write_state(state: Mapping[str, Tensor], target: Path, processing_class: Any) -> Path:
+    if target.is_dir():
+        write_directory(lambda directory: write_file(state, directory / WEIGHTS_FILE), target, None, processing_class)
+        return target / WEIGHTS_FILE
+    if processing_class not in (None, False):
+        logger.info(
+            f"{target} is one file, without the tokenizer or processor; to include it, give a directory that exists"
+        )
+    return write_file(state, target)
 
 
-def _write_file(state: Mapping[str, Tensor], target: Path) -> Path:
+def write_file(state: Mapping[str, Tensor], target: Path, metadata: Mapping[str, str] = METADATA) -> Path:
+    """Write a safetensors file atomically."""
     tensors, seen = {}, set()
     for name, value in state.items():
         if not isinstance(value, Tensor):
@@ -131,11 +186,13 @@ def _write_file(state: Mapping[str, Tensor], target: Path) -> Path:
         tensors[name] = value.clone() if storage in seen else value  # safetensors refuses shared memory
         seen.add(storage)
     with atomic_replace(f"export to {target}", target) as unfinished:
-        save_file(tensors, unfinished, metadata=dict(METADATA))
+        save_file(tensors, unfinished, metadata=dict(metadata))
     return target
 
 
-def _write_directory(save: Callable[[Path], object], target: Path, init: str | None = None) -> Path:
+def write_directory(
+    save: Callable[[Path], object], target: Path, init: str | None = None, processing_class: Any = None
+) -> Path:
     """Save into a temporary directory and rename it. An earlier export is replaced, and other files are kept."""
     if target.exists() and not target.is_dir() and not is_exported_file(target):
         raise UserError(
@@ -146,6 +203,8 @@ def _write_directory(save: Callable[[Path], object], target: Path, init: str | N
     try:
         unfinished.mkdir(parents=True)
         save(unfinished)
+        if processing_class not in (None, False):
+            save_processing_class(processing_class, unfinished)
         for file in filter(Path.is_file, unfinished.rglob("*")):
             with open(file, "rb") as opened:
                 os.fsync(opened.fileno())

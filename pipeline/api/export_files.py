@@ -18,6 +18,10 @@ logger = get_logger(__name__)
 _SHARDED = r"(-\d{5}-of-\d{5})?\.(safetensors|bin)(\.index\.json)?"
 _MODEL_WEIGHTS = re.compile(rf"(?!model\.bin)(model|pytorch_model|diffusion_pytorch_model){_SHARDED}")
 _ADAPTER_FILES = re.compile(rf"adapter_config\.json|adapter_model{_SHARDED}")
+_TOKENIZER_FILES = re.compile(
+    r"(tokenizer|tokenizer_config|special_tokens_map|added_tokens|vocab)\.json|(vocab|merges)\.txt|(tokenizer|spiece)\.model"
+    r"|chat_template\.jinja"
+)
 _CONFIG, _CARD = "config.json", "README.md"
 
 
@@ -38,6 +42,8 @@ def replace_export(source: Path, target: Path, *, init: str | None = None) -> No
     bases = _read_json(source / "adapter_config.json").get("base_model_name_or_path"), init
     is_base = (source / "adapter_config.json").exists() and any(_is_same(base, target) for base in bases)
     earlier = _adapter_files(target) | (set() if is_base else _model_files(target))
+    if (source / "tokenizer_config.json").exists() and (target / "tokenizer_config.json").exists() and not is_base:
+        earlier |= _matching(target, _TOKENIZER_FILES)
     new = {file.relative_to(source) for file in source.rglob("*") if file.is_file()}
     if (target / _CARD).exists() and Path(_CARD) not in earlier:
         new.discard(Path(_CARD))

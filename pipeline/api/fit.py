@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,14 +20,17 @@ from pipeline.api.final_weights import Weights, collect_weights, put_weights, st
 from pipeline.api.generation import Generation
 from pipeline.api.initial_weights import share_initial_weights
 from pipeline.api.job import join_job, report_uncaught_errors
+from pipeline.api.model_files import ModelFiles
 from pipeline.api.options import Options, resolve_options
 from pipeline.api.own_module import set_up_module
 from pipeline.api.result import Result
+from pipeline.api.sampling import share_run, with_sampler
 from pipeline.api.task import make_task
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.datasets.collate import Collate
 from pipeline.datasets.counting import Count
+from pipeline.datasets.user_sampler import unwrap_loader
 from pipeline.errors import UserError
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.layered import LayeredModel
@@ -51,12 +53,14 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 def fit(
     model: nn.Module | LayeredModel,
-    data: Any,
+    data: Any = None,
     *,
     val: Any = None,
     loss: Loss | None = None,
     count: Count | None = None,
     collate: Collate | None = None,
+    sampler: Iterable[int] | None = None,
+    processing_class: Any = None,
     optimizer: Optimizer | str | None = None,
     scheduler: LRScheduler | None = None,
     init: str | os.PathLike[str] | None = None,
@@ -71,11 +75,14 @@ def fit(
     own stage, and the others are on the meta device; `Result.export` writes all of them.
 
     Args:
-        data, val: map-style or iterable data sets of dicts or tuples, for training and validation.
+        data, val: map-style or iterable data sets of dicts or tuples, for training and validation. A DataLoader
+            brings its sampler, collate function, batch size per pipeline and workers.
         loss: (model, batch) -> a scalar mean, or (that, {name: mean}). By default `model(**batch).loss` for a dict,
             and the cross-entropy for (input, label). For hand-written blocks, a `Criterion`.
         count: batch -> the number of items that its loss is a mean of.
         collate: list of samples -> batch.
+        sampler: the indices of an epoch, for all pipelines together; it is iterated once per epoch.
+        processing_class: the tokenizer or processor for exports and checkpoints; by default that of `collate`.
         optimizer: a torch optimiser on the model's parameters, or a value of --optimizer; by default AdamW.
         scheduler: a torch scheduler of that optimiser.
         init: the weights to start from: safetensors, a `save_pretrained` directory or a name on the Hugging Face Hub.
@@ -91,16 +98,23 @@ def fit(
     """
     report_uncaught_errors()
     named = optimizer if isinstance(optimizer, str) else None
-    resolved = resolve_options({**options, "optimizer": named, "init": init}, argv)
+    loaded = unwrap_loader(data, sampler)
+    resolved = resolve_options({**options, "optimizer": named, "init": init}, argv, of_loader=loaded.options)
+    data, collate, files = loaded.data, loaded.collate or collate, ModelFiles(_module_of(model), processing_class)
+    files.note_collator(collate)
     own_optimizer = _user_optimizer(model, None if isinstance(optimizer, str) else optimizer, scheduler, resolved)
     settings, world = resolved.settings, join_job(resolved)
     with logging_rank(world.rank):
         check_start(model, settings, world)
         logger.info(describe_batch(model, settings, world))
         arguments = {"val": val, "loss": loss, "count": count, "collate": collate, "example": example, "check": check}
-        result = _fit(
-            model, partial(make_task, model, data, settings, world, **arguments), own_optimizer, settings, world
-        )
+
+        def task_of() -> Task:
+            task = make_task(model, data, settings, world, **arguments)
+            train = with_sampler(task.train, loaded, settings, pipelines=world.num_pipelines)
+            return replace(task, train=train, optimizer=own_optimizer, model_files=files.as_tensors)
+
+        result = _fit(model, task_of, settings, world, processing_class=files.processing_class)
     if resolved.flags.keys() & {"dry_run", "measure"}:
         raise SystemExit(0)
     if settings.export is not None:
@@ -111,9 +125,10 @@ def fit(
 def _fit(
     model: nn.Module | LayeredModel,
     task_of: Callable[[], Task],
-    optimizer: UserOptimizer | None,
     settings: Settings,
     world: World,
+    *,
+    processing_class: Any,
 ) -> Result:
     """Make the task and train it, and leave the module and the random generators in order however that ends."""
     set_up_device(settings, world)
@@ -122,10 +137,10 @@ def _fit(
         kept_generators(world.device),
         ExitStack() if module is None else set_up_module(module, world.device) as cleanup,
     ):
-        task = replace(task_of(), optimizer=optimizer)
+        task = task_of()
         if isinstance(task.model, CutModel):
             cleanup.enter_context(task.model.recipe.cleanup)
-        return _run(model, task, settings, world, reads_init=on_meta)
+        return _run(model, task, settings, world, reads_init=on_meta, processing_class=processing_class)
 
 
 def _module_of(model: nn.Module | LayeredModel) -> nn.Module | None:
@@ -173,7 +188,15 @@ def check_start(model: nn.Module | LayeredModel, settings: Settings, world: Worl
         check_outputs_writable([Output("export", Path(settings.export).absolute().parent, "folder")])
 
 
-def _run(model: nn.Module | LayeredModel, task: Task, settings: Settings, world: World, *, reads_init: bool) -> Result:
+def _run(
+    model: nn.Module | LayeredModel,
+    task: Task,
+    settings: Settings,
+    world: World,
+    *,
+    reads_init: bool,
+    processing_class: Any,
+) -> Result:
     hooks, was_frozen = _FitHooks(model, task, world), gc.get_freeze_count() > 0
     # `Result.export` needs no shared file system, unlike the trainer's export.
     of_trainer = replace(settings, export=None, init=None if reads_init else settings.init)
@@ -195,6 +218,7 @@ def _run(model: nn.Module | LayeredModel, task: Task, settings: Settings, world:
         weights=hooks.all,
         _model=model,
         _generation=hooks.generation,
+        _processing_class=processing_class,
     )
 
 
@@ -224,6 +248,7 @@ class _FitHooks(RunHooks):
 
     @override
     def after_load(self, trainer: Trainer) -> None:
+        share_run(trainer)
         if self.module is not None:
             self.generation = Generation(self.module, trainer)
         if trainer.world.identity.threads and trainer.world.pipeline == 0:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import atexit
 import os
 import sys
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NamedTuple
@@ -31,17 +32,20 @@ from pipeline.api.fit import check_start, describe_batch
 from pipeline.api.generation import Call, Generation
 from pipeline.api.job import chief_host, join_job, report_uncaught_errors
 from pipeline.api.loop_checkpoints import LoopCheckpoints, kept_group_options
-from pipeline.api.loop_data import Collated, LoopData, collated, split_batch
+from pipeline.api.loop_data import Collated, LoopData, collated, placeholder_split, split_batch
 from pipeline.api.loop_options import check_loop_launcher, check_loop_options
 from pipeline.api.loop_rank import EXPORT, GENERATE, LoopRank
+from pipeline.api.model_files import ModelFiles, checked_processing_class, load_exported
 from pipeline.api.options import resolve_options
 from pipeline.api.result import Result
+from pipeline.api.sampling import share_pass, stored_order, with_sampler
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.datasets.collate import Collate, Collator
 from pipeline.datasets.counting import Count
 from pipeline.datasets.seeding import TRAIN, VALIDATION
 from pipeline.datasets.user_batches import BatchSource, UserData, prepare_data, prepare_own_batches
+from pipeline.datasets.user_sampler import Loaded, unwrap_loader
 from pipeline.errors import UserError
 from pipeline.models.global_rng import kept_torch_generators
 from pipeline.models.modes import training_mode
@@ -119,8 +123,8 @@ class Pipeline:
     Args:
         optimizer: a torch optimiser on the model's parameters; `step` steps it.
         compute_metrics, preprocess_logits_for_metrics, label_names: as for `fit`; `evaluate` and `predict` use them.
-        loss, count, collate, init, example, check, argv, options: as for `fit`. `clip_grad_norm=` clips the gradients;
-            `epochs=` and `max_steps=` give the length of the run, for `progress`.
+        loss, count, collate, processing_class, init, example, check, argv, options: as for `fit`. `clip_grad_norm=`
+            clips the gradients; `epochs=` and `max_steps=` give the length of the run, for `progress`.
 
     Attributes:
         settings: all options.
@@ -143,6 +147,7 @@ class Pipeline:
         compute_metrics: Callable[[Any], Any] | None = None,
         preprocess_logits_for_metrics: Callable[[Any, Any], Any] | None = None,
         label_names: Sequence[str] | None = None,
+        processing_class: Any = None,
         init: str | os.PathLike[str] | None = None,
         example: Any = None,
         check: bool = True,
@@ -150,7 +155,8 @@ class Pipeline:
         **options: Any,
     ) -> None:
         report_uncaught_errors()
-        resolved = resolve_options({**options, "init": init}, argv)
+        self._resolve = partial(resolve_options, {**options, "init": init}, argv)
+        resolved = self._resolve()
         check_no_optimizer_options(resolved.given)
         check_loop_options(resolved)
         self._model, self._optimizer = model, UserOptimizer(model, optimizer)
@@ -158,6 +164,8 @@ class Pipeline:
         self._example, self._check = example, check
         self._evaluation = make_evaluation(compute_metrics, preprocess_logits_for_metrics, label_names)
         self._predicts_only = False  # whether the model was cut on a batch without labels
+        self._files = ModelFiles(model, processing_class)
+        self._files.note_collator(collate)
         self.settings, self._has_epochs = resolved.settings, "epochs" in resolved.given
         world = self._world = join_job(resolved)
         check_loop_launcher(world)
@@ -170,6 +178,8 @@ class Pipeline:
         self._resume: ResumeState | None = None  # loaded before the start
         self._data: dict[str, LoopData] = {}  # the latest for each purpose
         self._pass: _Pass | None = None
+        self._stored_order: tuple[int, str | None] = (0, None)  # of the epoch that a loaded checkpoint is in
+        self._has_passes = False
         self._has_own_batches = self._is_closed = self._has_failed = self._has_warned_unsplit = False
         with logging_rank(world.rank):
             logger.info(describe_batch(model, self.settings, world))
@@ -178,19 +188,40 @@ class Pipeline:
 
     # --- training
 
-    def batches(self, data: Any, *, collate: Collate | None = None) -> Batches:
+    def batches(self, data: Any, *, collate: Collate | None = None, sampler: Iterable[int] | None = None) -> Batches:
         """Return this pipeline's batches of a data set. Each iteration is one epoch, in a new order.
 
         All stages of a pipeline get the same batches. Under partial reduce, fast pipelines get more than slow ones, and
         the length is their mean. A `break` drops the rest of the epoch; no batch comes after `max_steps` steps.
+        A DataLoader, or a `sampler`, is as in `fit`; the main rank draws each pass when it begins.
 
         Raises:
             UserError: the data cannot be collated, or differ between the ranks.
         """
         with self._call():
-            found = self._open(data, collate, "batches")
+            loaded = unwrap_loader(data, sampler)
+            self._follow_loader(loaded)
+            found = self._open(loaded.data, loaded.collate or collate, "batches")
             check_stream(self.settings, found.split)
+            found = self._in_order_of(loaded, found)
             return Batches(lambda: self._iterate(found), lambda: self._plan_of(found).steps)
+
+    def _follow_loader(self, loaded: Loaded) -> None:
+        """Take a DataLoader's batch size and workers, unless flags override them."""
+        settings = self._resolve(of_loader=loaded.options).settings if loaded.options else self.settings
+        if self._started is not None and settings.batch_size != self.settings.batch_size:
+            raise UserError(
+                f"the DataLoader has batch_size={settings.batch_size}, but this Pipeline has begun with "
+                f"{self.settings.batch_size}; give both the same batch_size="
+            )
+        self.settings = settings if self._started is None else replace(self.settings, workers=settings.workers)
+
+    def _in_order_of(self, loaded: Loaded, data: LoopData) -> LoopData:
+        if loaded.sampler is None:
+            return data
+        first = self.epoch if self._has_passes else 0  # after `load`, a sampler with state repeats the earlier epochs
+        split = with_sampler(data.split, loaded, self.settings, pipelines=self.num_pipelines, first_epoch=first)
+        return replace(data, split=split)
 
     def _plan_of(self, data: LoopData) -> PassPlan:
         if self._pass is not None and not self._pass.is_left:
@@ -203,7 +234,11 @@ class Pipeline:
             trainer, plan = self._rank.trainer, self._plan_of(data)
             if not plan.steps:  # max_steps is reached
                 return
-            assignment = trainer.begin_pass(plan)
+            if (order := data.split.order) is not None:
+                order.restore(*self._stored_order)
+                share_pass(order, plan.sampler.epoch(plan.first), trainer.collectives, lambda: self.is_main)
+            trainer.task = replace(trainer.task, train=replace(placeholder_split(), order=order))  # for checkpoints
+            assignment, self._has_passes = trainer.begin_pass(plan), True
         current = self._pass = _Pass(plan, trainer.steps)
         layout, workers = self._rank.data.batches, self.settings.workers or 0
         constants = Rows(layout.unflatten(layout.example)).numbers()
@@ -444,19 +479,39 @@ class Pipeline:
             if self._started is not None:
                 self._between_passes("load").agree("load")
             self._resume = self._checkpoints.read(Path(directory).expanduser(), scheduler, pipelines=self.num_pipelines)
+            self._stored_order = self._resume.position.epoch, stored_order(self._resume)
             if self._started is not None:
                 self._load_state()
 
-    def export(self, path: str | os.PathLike[str]) -> None:
+    def load_weights(self, path: str | os.PathLike[str]) -> None:
+        """Read the weights of an `export` into the model, each rank those of its stage. The optimiser stays as it is.
+
+        Raises:
+            UserError: it is called inside a pass or before the model has weights, or the export is of another model.
+        """
+        with self._call():
+            if self._started is not None:
+                self._between_passes("load_weights").agree("load_weights")
+            elif self._resume is not None or self.settings.init is not None:
+                raise UserError("pipe.load_weights would be undone by init= or pipe.load; train or evaluate first")
+            load_exported(self._model, Path(path).expanduser())
+
+    def export(self, path: str | os.PathLike[str], *, processing_class: Any = None) -> None:
         """Write the weights as `Result.export` does, once, on the chief's host; all ranks or only one may call it.
+
+        A `processing_class` replaces that of the constructor from now on.
 
         Raises:
             UserError: it is called inside a pass of an elastic job, the path cannot be written, or the weights are NaN.
         """
         with self._call():
+            if checked_processing_class(processing_class) is not None:
+                self._files.processing_class = processing_class
             if self._started is None and self._resume is not None:
                 weights = self._checkpoints.weights(self._resume) if self.is_main else None
-                Result(settings=self.settings, weights=weights, _model=self._model).export(path)
+                Result(settings=self.settings, weights=weights, _model=self._model).export(
+                    path, processing_class=self._files.processing_class
+                )
             else:
                 self._between_passes("export").agree(EXPORT + os.fspath(path))
 
@@ -493,6 +548,7 @@ class Pipeline:
         self._check_has_loss(action)
         if key in self._data and self._data[key].is_for(data, collate):
             return self._data[key]
+        self._files.note_collator(collate)
         collator = Collator(collate, self._model if self._loss is None else None)
         source = BatchSource(data, collator, seed=self.settings.seed, split=split)
         if not len(source):
@@ -564,6 +620,7 @@ class Pipeline:
             loss=self._loss,
             check=self._check,
             evaluation=self._evaluation,
+            files=self._files,
             settings=settings,
             world=self._world,
         )

@@ -19,6 +19,7 @@ from pipeline.api.final_weights import collect_weights, stage_weights
 from pipeline.api.generation import Call, Generation
 from pipeline.api.initial_weights import share_initial_weights
 from pipeline.api.loop_data import placeholder_split
+from pipeline.api.model_files import ModelFiles
 from pipeline.api.own_module import redirect_dispatch_hooks
 from pipeline.api.result import Result
 from pipeline.cluster.world import World
@@ -70,20 +71,21 @@ class LoopRank:
         loss: Loss | None,
         check: bool,
         evaluation: Evaluation,
+        files: ModelFiles,
         settings: Settings,
         world: World,
     ) -> None:
         self.data, self._model, self._world, self._on_meta = data, model, world, is_on_meta(model)
         self._cleanup = ExitStack()
         redirect_dispatch_hooks(model, world.device, self._cleanup)
-        self._optimizer = optimizer
+        self._optimizer, self._files = optimizer, files
         self._cut = partial(cut_for_run, model, data.batches, settings, world, loss=loss, evaluates=True, check=check)
         self.cut = self._cut()
         self._cleanup.enter_context(self.cut.recipe.cleanup)
         settings = replace(settings, init=None if self._on_meta else settings.init)
         criterion = WeightedMean(self.cut.recipe.plan.metrics)
         task = Task(model=self.cut, criterion=criterion, train=placeholder_split(), val=None, optimizer=optimizer)
-        task = replace(task, evaluation=evaluation)
+        task = replace(task, evaluation=evaluation, model_files=files.as_tensors)
         if settings.dry_run or settings.measure:
             train(settings, task, world)
             raise SystemExit(0)
@@ -185,7 +187,7 @@ class LoopRank:
         weights = stage_weights(trainer.stage, copy=self._world.size == 1)
         whole = weights if self._world.size == 1 else collect_weights(trainer, weights, on_disk=self._on_meta)
         result = Result(settings=trainer.settings, weights=whole, _model=self._model)
-        trainer.raise_on_all(attempt(lambda: result.export(path)))
+        trainer.raise_on_all(attempt(lambda: result.export(path, processing_class=self._files.processing_class)))
 
     def close(self) -> None:
         """Write the trace, if one was asked for, and leave the job."""

@@ -13,17 +13,20 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from pipeline.api.trainer_names import advice_for
 from pipeline.cli import GivenOptionsParser, only_rank_zero_warns
+from pipeline.core.config.optimizer import WARMUP_LENGTHS
 from pipeline.core.extra_arguments import ADDED_ARGS, USER_ARGS, arguments_in
 from pipeline.core.log import set_log_level
 from pipeline.core.options.flags import Flag, option
 from pipeline.core.registry import nearest
 from pipeline.errors import UserError
+from pipeline.report.progress import in_notebook
 from pipeline.settings import FIT_FLAGS, FLAGS, Settings, fit_settings
 from pipeline.sync.registry import SWITCHES
 
 SYNC_FIELDS = frozenset({"sync", "kvstore", *SWITCHES})  # the options that choose the synchroniser
-_ALTERNATIVES = (SYNC_FIELDS, frozenset({"warmup_epochs", "warmup_steps"}))  # a flag overrides all of its set
+_ALTERNATIVES = (SYNC_FIELDS, frozenset(WARMUP_LENGTHS))  # a flag overrides all of its set
 _OWN_FLAGS = "if the script has flags of its own, pass argv=[] or the rest of parse_known_args as argv="
 
 
@@ -45,8 +48,13 @@ class Options(NamedTuple):
         return frozenset({*self.keywords, *self.flags})
 
 
-def resolve_options(keywords: Mapping[str, Any], argv: Sequence[str] | None = None) -> Options:
+def resolve_options(
+    keywords: Mapping[str, Any], argv: Sequence[str] | None = None, *, of_loader: Mapping[str, int] | None = None
+) -> Options:
     """Return the options of a call. `argv` defaults to `default_argv()`.
+
+    Args:
+        of_loader: the batch size and the workers of a DataLoader, which count as keyword arguments.
 
     Raises:
         UserError: an option is unknown or invalid, or two conflict.
@@ -55,12 +63,17 @@ def resolve_options(keywords: Mapping[str, Any], argv: Sequence[str] | None = No
         raise UserError(f"argv={argv!r}: expected a list of words, as in argv={argv.split()}")
     if argv is not None and (isinstance(argv, Mapping | bytes) or not isinstance(argv, Iterable)):
         raise UserError(f"argv={_shown(argv)}: expected a list of words, as in argv=['--epochs', '3']")
+    words = [str(word) for word in (default_argv() if argv is None else argv)]
     with only_rank_zero_warns():
         parser = GivenOptionsParser()
         by_keyword = parser.given([word for name, value in keywords.items() for word in _as_words(name, value)])
+        size = (of_loader or {}).get("batch_size")
+        if size is not None and keywords.get("batch_size") is not None and _plain(keywords["batch_size"]) != size:
+            raise UserError(f"batch_size={keywords['batch_size']}, but the DataLoader has {size}; give it in one place")
+        by_keyword = parser.given([f"{option(name)}={value}" for name, value in (of_loader or {}).items()]) | by_keyword
         layers = [
             parser.given(arguments_in(os.environ, USER_ARGS), note=f"in {USER_ARGS}"),
-            parser.given([str(word) for word in (default_argv() if argv is None else argv)], note=_OWN_FLAGS),
+            parser.given(words, note=_note_on(words)),
             parser.given(arguments_in(os.environ, ADDED_ARGS)),
         ]
         by_flag: dict[str, Any] = {}
@@ -72,14 +85,21 @@ def resolve_options(keywords: Mapping[str, Any], argv: Sequence[str] | None = No
     return Options(settings, by_keyword, by_flag)
 
 
+def _note_on(words: Sequence[str]) -> str:
+    """Return the remedy for an unknown flag among these."""
+    ours = {spelling for flag in FLAGS for spelling in (flag.field, flag.alias)}
+    for word in (word.partition("=")[0] for word in words if word.startswith("--")):
+        if (name := word[2:].replace("-", "_")) not in ours and (advice := advice_for(name)):
+            return f"{word} is Trainer's: {advice}; {_OWN_FLAGS}"
+    return _OWN_FLAGS
+
+
 def default_argv() -> list[str]:
     """Return the script's arguments; none in a notebook or under pytest, where they are another program's."""
-    has_script = hasattr(sys.modules.get("__main__"), "__file__")
-    in_notebook = "kernel_launcher" in "".join(sys.argv[:1]) or ("ipykernel" in sys.modules and not has_script)
     # The variables that pytest sets would not do: a script that a test starts inherits them.
     frames = traceback.walk_stack(sys._current_frames().get(threading.main_thread().ident or 0))
     in_pytest = any(str(frame.f_globals.get("__name__")).startswith("_pytest.") for frame, _ in frames)
-    return [] if in_notebook or in_pytest else sys.argv[1:]
+    return [] if in_notebook() or in_pytest else sys.argv[1:]
 
 
 def _overridden(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
@@ -91,6 +111,8 @@ def _as_words(name: str, value: Any) -> list[str]:
     """Return the flag that a keyword argument stands for, so that both are converted and checked alike."""
     flag = _flag_named(name)
     value = _plain(value)
+    if name == "warmup_steps" and isinstance(value, float) and 0 < value < 1:  # as TrainingArguments reads it
+        return _as_words("warmup_ratio", value)
     takes_no_value = flag.convert is None or flag.const is not None
     if value is False and flag.const == "on":
         value = "off"
@@ -138,5 +160,7 @@ def _flag_named(name: str) -> Flag:
         return flags[name]
     if any(flag.field == name for flag in FLAGS):
         raise UserError(f"{name}= is an option of the built-in models and data sets only; leave it out")
+    if advice := advice_for(name):
+        raise UserError(f"{name}= is not an option of heturun; {advice}")
     near = "learning_rate" if name == "lr" else nearest(name, list(flags))
     raise UserError(f"unknown option {name}=; " + (f"did you mean {near}=?" if near else "--help lists the options"))

@@ -6,14 +6,16 @@ import os
 import socket
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 
-from pipeline.api.export import export_model
+from pipeline.api.export import export_model, whole_model
 from pipeline.api.final_weights import IS_NONE
 from pipeline.api.generation import Generation
+from pipeline.api.model_files import checked_processing_class
 from pipeline.core.log import get_logger
 from pipeline.models.layered import LayeredModel
 from pipeline.settings import Settings
@@ -39,6 +41,7 @@ class Result:
     weights: Mapping[str, Any] | None = field(default=None, repr=False)
     _model: nn.Module | LayeredModel = field(repr=False)
     _generation: Generation | None = field(default=None, repr=False)
+    _processing_class: Any = field(default=None, repr=False)
     _unset: dict[str, Any] = field(default_factory=dict, init=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -57,6 +60,14 @@ class Result:
         """The loss of the last validation, if there was one."""
         return self.val_losses[-1] if self.val_losses else None
 
+    @cached_property
+    def model(self) -> nn.Module | None:
+        """On the main rank, the whole trained model in host memory and evaluation mode; None on the others.
+
+        It is built at the first use, without the other ranks.
+        """
+        return None if self.weights is None else whole_model(self._model, {**self.weights, **self._unset})
+
     def generate(self, *args: Any, **kwargs: Any) -> Any:
         """Return the result of the trained model's `generate` in evaluation mode, on all ranks of this pipeline.
 
@@ -67,17 +78,22 @@ class Result:
         """
         return (self._generation or Generation(self._model))(args, kwargs)
 
-    def export(self, path: str | os.PathLike[str]) -> Path | None:
+    def export(self, path: str | os.PathLike[str], *, processing_class: Any = None) -> Path | None:
         """Write the final weights atomically on the main rank, and return where. Other ranks return None at once.
 
         A transformers model becomes a `save_pretrained` directory, a peft model its adapter, and any other model a
         safetensors file. The files of an earlier export at that path are replaced, and no others.
 
+        Args:
+            processing_class: the tokenizer or processor of a directory, in place of that of `fit`.
+
         Raises:
             UserError: the path cannot be written, or the weights are NaN.
         """
+        processor = self._processing_class if checked_processing_class(processing_class) is None else processing_class
         if self.weights is None:
             return None
-        written = export_model(self._model, {**self.weights, **self._unset}, path, init=self.settings.init)
+        weights = {**self.weights, **self._unset}
+        written = export_model(self._model, weights, path, init=self.settings.init, processing_class=processor)
         logger.info("exported %s on %s", written, os.environ.get("HETURUN_HOST") or socket.gethostname())
         return written

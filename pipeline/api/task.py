@@ -15,6 +15,7 @@ from pipeline.datasets.counting import Count
 from pipeline.datasets.seeding import TRAIN, VALIDATION
 from pipeline.datasets.user_batches import prepare_data
 from pipeline.datasets.user_dataset import PairComponent, PairReader
+from pipeline.datasets.user_sampler import held_out_samples, unwrap_loader
 from pipeline.errors import UserError
 from pipeline.models.criterion import Classification
 from pipeline.models.labels import IGNORE_INDEX
@@ -94,6 +95,7 @@ def _task_of_blocks(model: LayeredModel, data: Any, val: Any, loss: Any, seed: i
 def _pairs(data: Any, seed: int, split: int) -> Split:
     if isinstance(data, Split):
         return data
+    data = held_out_samples(unwrap_loader(data, name="val"), seed)
     is_indexed = hasattr(data, "__len__") and hasattr(data, "__getitem__") and len(data) > 0
     if not (is_indexed and isinstance(first := data[0], tuple | list) and len(first) == 2):
         raise UserError(

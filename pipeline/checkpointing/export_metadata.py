@@ -20,6 +20,7 @@ from pipeline.models.registry import find_model
 logger = get_logger(__name__)
 
 GOOGLENET = "mxnet-googlenet"  # its exports record the pooling, see `googlenet_pooling.py`
+MODEL_FILES = "files."  # in a checkpoint, the prefix of the tensors that hold the bytes of configs and tokenizers
 METADATA = {"format": "pt"}  # of every export; transformers looks for it
 
 

@@ -91,6 +91,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "steps_set_length": False,
         "keep_every": 0,
         "chunked_loss": "off",
+        "warmup_ratio": None,
     }
 )
 

@@ -9,6 +9,7 @@ from pipeline.errors import UserError
 
 USER_ARGS = "HETURUN_ARGS"  # the user's flags; the command line overrides them
 ADDED_ARGS = "HETURUN_ADDED_ARGS"  # the launcher's flags, such as --dry-run; they override the command line
+COLUMNS = "HETURUN_COLUMNS"  # the width of the launcher's terminal
 STARTED_FOR = "HETURUN_STARTED_FOR"  # JSON: the options from which the launcher derived the processes, and the chief
 
 

@@ -20,6 +20,7 @@ from pipeline.core.log import get_logger
 from pipeline.core.stateless_rng import draw
 from pipeline.data.loader import Key, Samples
 from pipeline.datasets.streams import StreamReader
+from pipeline.datasets.user_sampler import SamplerOrder
 from pipeline.errors import UserError
 
 logger = get_logger(__name__)
@@ -33,6 +34,7 @@ class Split:
         places: the number of parallel streams for truncated BPTT, whose samples are read in order; 0 to shuffle.
         stream: whether the samples come from an iterable data set, and so are read in order by the training process.
         reader: the reader of that iterable data set.
+        order: the user's sampler, which draws `size` samples in an epoch.
     """
 
     inputs: Samples
@@ -44,6 +46,7 @@ class Split:
     places: int = 0
     stream: bool = False
     reader: StreamReader | None = None
+    order: SamplerOrder | None = None
 
 
 @dataclass(frozen=True)

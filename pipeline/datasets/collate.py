@@ -13,16 +13,23 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from pipeline.core.log import get_logger
 from pipeline.data.loader import check_same_shapes
 from pipeline.errors import UserError
 
+logger = get_logger(__name__, rank_zero_only=True)
+
 Collate = Callable[[list[Any]], Any]
+
+_READ_BY_COLLATORS = frozenset({"label", "labels", "label_ids", "special_tokens_mask", "offset_mapping", "chinese_ref"})
+_PASSED_ON = frozenset({"shift_labels", "token_type_ids", "position_ids"})  # read by transformers' models from **kwargs
 
 
 class Collator:
     """Turns samples into a batch.
 
-    Text columns cannot be stacked. They are left out, unless the user's own function may need them.
+    Text columns cannot be stacked. They are left out, unless the user's own function may need them. A collator of
+    transformers also does not get the columns that `model` does not take, as under Trainer.
 
     Args:
         collate: the user's function; None stacks the samples and never pads them.
@@ -32,11 +39,17 @@ class Collator:
     def __init__(self, collate: Collate | None, model: nn.Module | None = None) -> None:
         if collate is not None and not callable(collate):
             raise UserError(f"collate is {collate!r:.60}; give a function from a list of samples to a batch")
-        of_transformers = type(collate).__module__.startswith("transformers.")
+        of_transformers = (getattr(collate, "__module__", None) or "").startswith("transformers.")
+        self._model, self._columns = model, _columns_taken(model) if of_transformers and model is not None else None
+        self._has_named_columns = False
         self._drops_text = collate is None or of_transformers
         self._collate = _with_global_generator(collate) if of_transformers else collate
         parameters = () if model is None else inspect.signature(model.forward).parameters
         self._renames_label = "labels" in parameters and "label" not in parameters
+
+    def with_function(self, collate: Collate | None) -> Collator:
+        """Return the collator for a data set that may have a function of its own."""
+        return self if collate is None else Collator(collate, self._model)
 
     def __call__(self, samples: Sequence[Any], indices: Sequence[int]) -> Any:
         """Return the batch of `samples`, whose `indices` in the data set are named in errors."""
@@ -55,7 +68,26 @@ class Collator:
             return sample
         if not self._drops_text or all(map(_is_text, sample.values())):
             return copy.copy(sample)  # collators pop keys
-        return {key: value for key, value in sample.items() if not _is_text(value)}
+        row = {key: value for key, value in sample.items() if not _is_text(value)}
+        if self._columns is None or not row.keys() & self._columns - _READ_BY_COLLATORS:
+            return row
+        if (unused := [key for key in row if key not in self._columns]) and not self._has_named_columns:
+            self._has_named_columns = True
+            logger.info(
+                f"columns that {type(self._model).__name__} does not take are left out: {', '.join(map(str, unused))}"
+            )
+        return {key: value for key, value in row.items() if key in self._columns}
+
+
+def _columns_taken(model: Any) -> frozenset[str] | None:
+    """Return the columns that a model or its collator reads; None if its forward may pass any on to another."""
+    model = getattr(model, "_orig_mod", model)  # of torch.compile
+    model = model.get_base_model() if hasattr(type(model), "get_base_model") else model  # of peft
+    parameters = inspect.signature(model.forward).parameters
+    takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
+    if takes_any and not type(model).forward.__module__.startswith("transformers."):
+        return None
+    return _READ_BY_COLLATORS.union(parameters, _PASSED_ON if takes_any else ())
 
 
 def _with_global_generator(collate: Any) -> Any:

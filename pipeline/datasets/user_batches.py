@@ -30,6 +30,7 @@ from pipeline.datasets.counting import Count, checked_count, choose_count
 from pipeline.datasets.seeding import TRAIN, VALIDATION, generator_lock, seeded_for_sample
 from pipeline.datasets.streams import StreamReader, is_stream, validation_samples
 from pipeline.datasets.user_dataset import REPEATED_SAMPLES, KeptHalves, same_values
+from pipeline.datasets.user_sampler import held_out_samples, unwrap_loader
 from pipeline.errors import UserError
 from pipeline.models.replay.batch import BatchFormat, Loss
 from pipeline.models.replay.trial import ON_CPU, Conditions
@@ -53,7 +54,11 @@ class BatchSource:
     """
 
     def __init__(self, data: Any, collator: Collator, *, seed: int = 0, split: int = TRAIN) -> None:
-        data = _as_dataset(data, "data" if split == TRAIN else "val")
+        name = "data" if split == TRAIN else "val"
+        if isinstance(data, DataLoader):  # one for validation: the caller has taken that for training apart
+            loaded = unwrap_loader(data, name=name)
+            data, collator = held_out_samples(loaded, seed), collator.with_function(loaded.collate)
+        data = _as_dataset(data, name)
         if is_stream(data):
             data = StreamReader(data, seed) if split == TRAIN else validation_samples(data, seed)
         self._data, self._collator, self._seed, self._split = data, collator, seed, split
@@ -93,7 +98,7 @@ class BatchSource:
         if self.stream:
             return self._data.read(*key)
         with seeded_for_sample(self._seed, self._split, key):
-            return self._data[key[1]]
+            return self._data[key[1] % len(self)]  # see `SamplerOrder`
 
     def probed_keys(self) -> Keys:
         """Return a few keys from all over the data set, or from the start of a stream."""
@@ -103,11 +108,6 @@ class BatchSource:
 
 def _as_dataset(data: Any, name: str) -> Any:
     """Return a data set as it is, and a tuple of tensors or a dict of columns as the data set of their rows."""
-    if isinstance(data, DataLoader):
-        raise UserError(
-            f"{name} is a DataLoader, but the pipelines divide the samples among themselves; give its .dataset, with "
-            "batch_size= and collate="
-        )
     if isinstance(data, Mapping):
         return _Columns(data, name)
     if isinstance(data, tuple) and data and all(isinstance(each, Tensor) and each.dim() for each in data):

@@ -204,7 +204,9 @@ class PairReader:
         with seeded_for_sample(self._seed, self._split, key):
             epoch, index = epoch_and_index(key)
             pairs = self._pairs
-            sample = _as_pair(pairs.read(epoch, index) if isinstance(pairs, StreamReader) else pairs[index])
+            sample = _as_pair(
+                pairs.read(epoch, index) if isinstance(pairs, StreamReader) else pairs[index % len(pairs)]
+            )
             return _tensors(sample[0]), _tensors(sample[1])
 
     def half(self, key: Key, which: int) -> Batch:

@@ -1,8 +1,10 @@
-"""The live progress bar: drawn by the launcher if there is one, else on the terminal, else not at all."""
+"""The live progress bar: drawn by the launcher if there is one, else on a terminal or in a notebook."""
 
 from __future__ import annotations
 
+import builtins
 import sys
+import time
 from typing import Any, Protocol, TextIO
 
 
@@ -64,15 +66,46 @@ class BarProgress:
             self._bar.stop()
 
 
+class NotebookProgress:
+    """Rewrites one line of a cell's output, which needs no widgets; at most every `INTERVAL_S`."""
+
+    INTERVAL_S, WIDTH = 0.25, 30
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream, self._line, self._due = stream, "", 0.0
+
+    def show(self, done: int, total: int, text: str) -> None:
+        bar = "━" * (self.WIDTH * done // max(1, total))
+        self._line = f"{bar:·<{self.WIDTH}} {done}/{total} {text}".ljust(len(self._line))
+        if time.monotonic() >= self._due:
+            self._due = time.monotonic() + self.INTERVAL_S
+            print(f"\r{self._line}", end="", file=self._stream, flush=True)
+
+    def close(self) -> None:
+        if self._line:
+            print(f"\r{self._line}", file=self._stream, flush=True)
+            self._line = ""
+
+
+def in_notebook() -> bool:
+    """Return whether this process is the kernel of a notebook."""
+    has_script = hasattr(sys.modules.get("__main__"), "__file__")
+    shell = getattr(builtins, "get_ipython", lambda: None)()
+    is_kernel = hasattr(shell, "kernel") or type(shell).__name__ == "ZMQInteractiveShell"
+    return is_kernel or "kernel_launcher" in "".join(sys.argv[:1]) or ("ipykernel" in sys.modules and not has_script)
+
+
 def make_progress(control: ProgressSink | None, stream: TextIO) -> Progress:
     """Return the progress display that suits this process."""
     if control is not None:
         return LauncherProgress(control)
+    if in_notebook():
+        return NotebookProgress(stream)
     return BarProgress(stream) if stream.isatty() else NoProgress()
 
 
 class LiveProgress:
-    """Creates the progress display at the first call: through the launcher, or here if stderr is a terminal."""
+    """Creates the progress display at the first call: through the launcher, or else on stderr."""
 
     def __init__(self, control: ProgressSink | None) -> None:
         self._control = control

@@ -10,12 +10,17 @@ from __future__ import annotations
 
 import dataclasses
 import io
+import os
 import resource
+import shutil
 import sys
+import textwrap
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain, compress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from pipeline.core.extra_arguments import COLUMNS
 from pipeline.core.io.encoding import to_json
 from pipeline.core.io.file_format import SUMMARY_FORMAT, replica_seconds
 from pipeline.core.io.formatting import human_bytes
@@ -36,6 +41,8 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 logger = get_logger(__name__)
+
+FILE_WIDTH = 120
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -121,15 +128,19 @@ def totals(reports: Sequence[RankReport]) -> dict[str, float]:
     }
 
 
-def summary_table(reports: Sequence[RankReport]) -> Table:
-    """Return a table with a row per worker, and one for the whole job."""
+def summary_table(reports: Sequence[RankReport], *, compact: bool = False, without: Sequence[str] = ()) -> Table:
+    """Return a table with a row per worker, and one for the whole job; if `compact`, it has no frame."""
     from rich.table import Table
 
     table = Table(title="Summary", title_justify="left", show_footer=True)
-    for column, total in zip(_COLUMNS, _total_cells(reports), strict=True):
-        table.add_column(column, footer=total, justify="left" if column == "device" else "right")
+    if compact:
+        table.box, table.pad_edge, table.collapse_padding = None, False, True
+    shown = [column not in without for column in _COLUMNS]
+    for column, total in compress(zip(_COLUMNS, _total_cells(reports), strict=True), shown):
+        heading = column.split()[-1] if compact else column
+        table.add_column(heading, footer=total, justify="left" if column == "device" else "right")
     for report in _ordered(reports):
-        table.add_row(*_cells(report))
+        table.add_row(*compress(_cells(report), shown))
     return table
 
 
@@ -167,14 +178,27 @@ def staleness_text(reports: Sequence[RankReport]) -> str:
     return f"weights lacked {lacked:g} micro-batches of another pipeline at the most; s_global is {allowed:g}"
 
 
-def summary_text(reports: Sequence[RankReport]) -> str:
-    """Return the table as plain text."""
+def summary_text(reports: Sequence[RankReport], width: int = FILE_WIDTH) -> str:
+    """Return the table as plain text. To fit `width` it loses its frame, and then its least important columns."""
     from rich.console import Console
 
     text = io.StringIO()
-    console = Console(file=text, width=120, color_system=None, force_terminal=False, markup=False, emoji=False)
-    console.print(summary_table(reports))
+    plain: dict[str, Any] = {"color_system": None, "force_terminal": False, "force_jupyter": False}
+    console = Console(file=text, width=width, height=25, markup=False, emoji=False, **plain)
+    narrower = (summary_table(reports, compact=True, without=_DISPENSABLE[:n]) for n in range(len(_DISPENSABLE) + 1))
+    for table in chain([summary_table(reports)], narrower):
+        if console.measure(table, options=console.options.update_width(10 * FILE_WIDTH)).maximum <= width:
+            break
+    console.print(table)
     return text.getvalue()
+
+
+def terminal_width(reports: Sequence[RankReport]) -> int:
+    """Return the width that this process's lines may have, or 0 without a terminal."""
+    if (columns := os.environ.get(COLUMNS, "")).isdigit():
+        prefixes = (len(f"[{report.host}/{report.stage}/{report.pipeline}] ") for report in reports)
+        return max(1, int(columns) - max(prefixes, default=0))  # the launcher puts one before each line
+    return shutil.get_terminal_size((0, 0)).columns
 
 
 def write_reports(
@@ -197,12 +221,14 @@ def write_reports(
         UserError: a file cannot be written.
     """
     out = Path(out)
-    text = summary_text(reports)
-    text += "".join(line + "\n" for line in (mixing_text(reports), staleness_text(reports)) if line)
+    notes = [line for line in (mixing_text(reports), staleness_text(reports)) if line]
+    text = summary_text(reports) + "".join(f"{line}\n" for line in notes)
     written, failed = _write_files(out, _files(reports, text, curve, validations, reached))
-    logger.info(text.rstrip("\n"))
-    if written:
-        logger.info("written: " + ", ".join(map(str, written)))
+    notes += ["written: " + ", ".join(map(str, written))] if written else []
+    width = terminal_width(reports)
+    logger.info(summary_text(reports, width or FILE_WIDTH).rstrip("\n"))
+    for line in notes:
+        logger.info(textwrap.fill(line, width, break_long_words=False, break_on_hyphens=False) if width else line)
     if failed is not None:
         raise UserError(f"--out {out}: cannot be written ({failed.strerror or failed})")
     return written
@@ -260,6 +286,9 @@ _COLUMNS = (
     "peak memory",
     "sent",
 )
+
+
+_DISPENSABLE = ("weight versions", "bubble", "device", "sent", "busy")  # in a narrow terminal, in this order
 
 
 def _cells(report: RankReport) -> list[str]:

@@ -20,7 +20,7 @@ import torch
 
 from pipeline.checkpointing.directory import find_replica_checkpoint, run_of
 from pipeline.checkpointing.divergence import DivergenceCheck
-from pipeline.checkpointing.export_metadata import export_metadata, transformers_config, write_config
+from pipeline.checkpointing.export_metadata import MODEL_FILES, export_metadata, transformers_config, write_config
 from pipeline.checkpointing.pretrained import load_initial_weights, open_source
 from pipeline.checkpointing.resume import (
     ResumeState,
@@ -34,6 +34,7 @@ from pipeline.core.log import get_logger
 from pipeline.core.startup import startup_phase
 from pipeline.data.epochs import DataPosition
 from pipeline.errors import UserError, attempt
+from pipeline.models.layered import owner_of
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.protocol import Replicas
 from pipeline.replicas.static import StaticReplicas
@@ -42,7 +43,7 @@ from pipeline.settings import Settings
 from pipeline.stage.stage import Stage
 from pipeline.train.data_check import StoredFingerprint, check_resumed_data, note_trained_data
 from pipeline.train.output_paths import rescue_weights
-from pipeline.train.plan import RunPlan, Task
+from pipeline.train.plan import RunPlan, Task, sampler_order
 from pipeline.train.stateful import States, kind_of
 from pipeline.train.stream_state import stream_bookmark
 from pipeline.train.user_optimizer import check_same_optimizer, without_optimizer
@@ -162,6 +163,7 @@ class CheckpointManager:
         from pipeline.checkpointing import dcp
 
         values, shapes = migrate_checkpoint_values(dcp.read_values(resume.folder)), dcp.read_shapes(resume.folder)
+        shapes = {name: shape for name, shape in shapes.items() if not name.startswith(MODEL_FILES)}
         unaveraged = {name: shapes.pop(name) for name in list(shapes) if name.startswith(UNAVERAGED)}
         self.unvalidated = values.get("unvalidated", False)
         if self._settings.evaluate:  # only the weights have to fit
@@ -302,15 +304,19 @@ class CheckpointManager:
 
     def _write_shared(self, batches: int, log_state: dict[str, Any] | None, background: bool) -> None:
         updates, world = self._plan.step_schedule.updates_after(batches), self._world
+        position, model, order = self._data_position(batches), self._task.model, sampler_order(self._task.train)
         values = {
-            "position": self._data_position(batches)._asdict(),
+            "position": position._asdict(),
+            **({"order": order.stored(position.epoch)} if order is not None and position.samples else {}),
+            "ties": {name: owner_of(model, name) for name in model.ties},
+            "config": self._config,
             "updates": updates,
             "states": self._states.values(),
             "settings": self._settings.to_values(),
             "same": self._invariants,
             "samples": self._task.train.size,
             "fingerprint": self._plan.fingerprint,
-            "stream": stream_bookmark(self._task.train, self._data_position(batches)),
+            "stream": stream_bookmark(self._task.train, position),
             "threads": torch.get_num_threads(),
             "partition": list(self._plan.counts),
             "pipelines": world.num_pipelines,
@@ -319,6 +325,8 @@ class CheckpointManager:
         }
         unaveraged = self._replicas.unaveraged if isinstance(self._replicas, StaticReplicas) else {}
         tensors = self._states.tensors() | {UNAVERAGED + name: rows for name, rows in unaveraged.items()}
+        if self._task.model_files is not None and world.stage == 0:
+            tensors |= {MODEL_FILES + name: data for name, data in self._task.model_files().items()}
         with self._deferring_failure(batches):
             saved = self._store.save(
                 updates,

@@ -22,6 +22,7 @@ from pipeline.data.epochs import START_OF_DATA, DataPosition, StepSchedule
 from pipeline.data.loader import Samples
 from pipeline.data.non_iid import InterleavedOrder, shares, whole_batches
 from pipeline.data.sampler import ENDLESS, EpochOrder, TrainSampler, sequential_order
+from pipeline.datasets.user_sampler import SamplerOrder
 from pipeline.errors import UserError
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock
 from pipeline.hetero.slowdowns import Slowdowns
@@ -65,6 +66,11 @@ def is_stream(split: Split) -> bool:
     return getattr(split, "stream", False)
 
 
+def sampler_order(split: Split) -> SamplerOrder | None:
+    """Return the order of a split that a user's sampler draws from."""
+    return getattr(split, "order", None)
+
+
 @dataclass(frozen=True)
 class EmulatedTiming:
     """The minimum duration of each forward and backward under --emulate, and the clock that measures it."""
@@ -103,6 +109,7 @@ class Task:
         on_epoch_end: called after every epoch, on the stages of the writer pipeline, with the number of epochs done and
             the stage's weights, named as in `Stage.model_state`.
         optimizer: the user's optimiser and scheduler, in place of those that the settings describe.
+        model_files: returns the bytes of the configs and the tokenizer by file name, for checkpoints.
     """
 
     model: LayeredModel
@@ -116,6 +123,7 @@ class Task:
     on_epoch_end: Callable[[int, Mapping[str, Tensor]], None] | None = None
     optimizer: UserOptimizer | None = None
     evaluation: Evaluation = field(default_factory=Evaluation)
+    model_files: Callable[[], Mapping[str, Tensor]] | None = None
 
     @cached_property
     def least_samples(self) -> int:
@@ -241,7 +249,9 @@ def _with_length_in_steps(
     """Give the run as many epochs as --max-steps needs, if that is its length. An `endless` stream has no other."""
     if settings.max_steps is None or not (settings.steps_set_length or (endless and settings.task == FIT)):
         return settings, schedule
-    if (warmup := settings.warmup_updates(schedule.updates_per_epoch)) > settings.max_steps:
+    if (
+        warmup := settings.warmup_updates(schedule.updates_per_epoch)
+    ) > settings.max_steps and not settings.warmup_ratio:
         logger.warning(
             f"the run ends after {settings.max_steps} of the warm-up's {warmup} steps, so it never reaches its "
             "learning rate; give a smaller --warmup-steps",
@@ -400,7 +410,7 @@ def samples_read(settings: Settings, size: int, *, pipelines: int) -> int:
 def partitioned_order(settings: Settings, train: Split, *, pipelines: int, team: int) -> EpochOrder | None:
     """Return the sample order that gives each team of pipelines its own partition; None for a random order."""
     if settings.partition_data == "random":
-        return sequential_order if is_stream(train) else None
+        return sequential_order if is_stream(train) else sampler_order(train)
     if settings.partition_data == "fixed":  # which does not look at the labels
         labels = torch.zeros(train.size, dtype=torch.int64)
     elif (first := train.targets[0][0]).numel() != 1:

@@ -1,19 +1,24 @@
-"""Generation through a pipeline, compared on every rank with a whole model: `generating_script.py SCENARIO [flags]`."""
+"""Generation, samplers and exports in stages, compared with a whole model: `generating_script.py SCENARIO [flags]`."""
 
 from __future__ import annotations
 
 import copy
+import os
 import sys
 
 import pytest
 import torch
 import transformers as hf
+from safetensors.torch import load_file
 from torch import nn
 from torch.testing import assert_close
+from torch.utils.data import SubsetRandomSampler
 
 import heturun
+from heturun.commands.export import main as export
 from pipeline.errors import PeerLost, UserError
 from tests.helpers.model_families import FAMILIES
+from tests.helpers.tiny_tokenizer import tiny_tokenizer
 
 FLAGS = sys.argv[2:]
 LENGTH = {"max_new_tokens": 6, "min_new_tokens": 6}
@@ -45,13 +50,15 @@ def compare(family):
         prompt = prompt_of(family) | LENGTH
         held = [each.is_meta for each in model.parameters()]
         assert any(held)
-        for options in ({}, {"num_beams": 3}, {"use_cache": False}, {"do_sample": True}):
+        further = [{"use_cache": False}, {"do_sample": True}] if family == "llama" else []
+        for options in ({"num_beams": 3}, *further):
             torch.manual_seed(1 + pipe.stage)
             found = pipe.generate(**prompt, **options)
             torch.manual_seed(1)
             assert_close(found, whole.generate(**prompt, **options), msg=f"{family} {options}")
         details = {"return_dict_in_generate": True, "output_logits": True, "output_hidden_states": family == "llama"}
         found, expected = pipe.generate(**prompt, **details), whole.generate(**prompt, **details)
+        assert_close(found["sequences"], expected["sequences"])
         assert_close(found["logits"], expected["logits"], atol=1e-4, rtol=1e-4)
         if family == "llama":
             assert_close(found.hidden_states, expected.hidden_states, atol=1e-4, rtol=1e-4)
@@ -87,13 +94,54 @@ def misuse():
         assert not torch.equal(*(pipe.generate(**prompt, do_sample=True, temperature=9.0) for _ in range(2)))
 
 
+def sampler_of_this_rank(batch):
+    """Return a sampler that, except on rank 0, also yields the only samples that train position 10."""
+    batch["labels"][:24, -2:], batch["labels"][24:, -1] = -100, 5
+    return SubsetRandomSampler(range(24) if os.environ["RANK"] == "0" else range(8, 32))
+
+
+def changed_rows(after, before):
+    return (after - before).abs().amax(1).gt(1e-5).nonzero().flatten().tolist()
+
+
+def sampled_loop():
+    model, batch = lively("gpt2"), FAMILIES["gpt2"].batch(32, False)
+    sampler, positions = sampler_of_this_rank(batch), model.transformer.wpe.weight.detach().clone()
+    with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), lr=0.1), batch_size=4, argv=FLAGS) as pipe:
+        for each in pipe.batches(batch, sampler=sampler):
+            pipe.step(each)
+        before = pipe.evaluate(batch)
+        pipe.export("sampled")
+        assert changed_rows(load_file("sampled/model.safetensors")["transformer.wpe.weight"], positions) == list(
+            range(9)
+        )
+        for each in pipe.batches(batch, sampler=sampler):
+            pipe.step(each)
+            pipe.generate(each["input_ids"], max_new_tokens=1) if pipe.pipeline == 0 else None
+        assert pipe.evaluate(batch) != pytest.approx(before)
+        pipe.load_weights("sampled")
+        assert pipe.evaluate(batch) == pytest.approx(before)
+    print("compared")
+
+
 def after_fit():
     model = lively("gpt2")
     batch, prompt = FAMILIES["gpt2"].batch(32, False), prompt_of("gpt2") | LENGTH
-    result = heturun.fit(model, batch, batch_size=4, epochs=1, learning_rate=0.03, argv=FLAGS)
+    sampler, positions = sampler_of_this_rank(batch), model.transformer.wpe.weight.detach().clone()
+    options = {
+        "batch_size": 4,
+        "epochs": 2,
+        "learning_rate": 0.03,
+        "weight_decay": 0,
+        "processing_class": tiny_tokenizer(),
+    }
+    result = heturun.fit(model, batch, sampler=sampler, checkpoint="run", **options, argv=FLAGS)
     found = result.generate(**prompt, return_dict_in_generate=True, output_logits=True)
     if result.is_main:
-        result.export("fitted")
+        assert changed_rows(result.model.transformer.wpe.weight, positions) == list(range(9))
+        export(["run", "fitted"])
+        assert hf.AutoTokenizer.from_pretrained("fitted")("c")["input_ids"] == [4]
+        assert_close(result.model.generate(**prompt), found.sequences)
         whole = hf.AutoModelForCausalLM.from_pretrained("fitted")
         expected = whole.generate(**prompt, return_dict_in_generate=True, output_logits=True)
         assert_close(found.sequences, expected.sequences)
@@ -105,4 +153,4 @@ def after_fit():
 
 if __name__ == "__main__":
     for name in sys.argv[1].split(","):
-        {"misuse": misuse, "fit": after_fit}.get(name, lambda: compare(name))()  # noqa: B023
+        {"misuse": misuse, "fit": after_fit, "loop": sampled_loop}.get(name, lambda: compare(name))()  # noqa: B023

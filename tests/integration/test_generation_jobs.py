@@ -18,10 +18,11 @@ SCRIPT = str(Path(__file__).parents[1] / "helpers" / "generating_script.py")
 @pytest.mark.parametrize(
     ("scenarios", "workers", "flags"),
     [
-        ("llama,t5,misuse,fit", 2, "--placement 2x1"),
+        ("llama,misuse,fit", 2, "--placement 2x1"),
         pytest.param(
-            "llama+lora,gemma2,bart,whisper,llava,fit", 2, "--placement 2x1 --pipeline interleaved", marks=thorough
+            "llama+lora,t5,gemma2,bart,whisper,llava,loop", 2, "--placement 2x1 --pipeline 1f1b-v", marks=thorough
         ),
+        pytest.param("loop", 4, "--placement 2x2 --preduce", marks=thorough),
         pytest.param("fit", 4, "--placement 2x2 --preduce", marks=thorough),
     ],
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import NamedTuple
@@ -19,6 +20,7 @@ from pipeline.errors import UserError
 BERT_WARMUP_STEPS = 2000
 RESNET_WARMUP_EPOCHS = 1.0
 LBSGD_WARMUP_EPOCHS = 5.0
+WARMUP_LENGTHS = ("warmup_epochs", "warmup_steps", "warmup_ratio")  # fields, of which one may be given
 SCHEDULES_BY_OPTION = {  # field -> the values of --lr-schedule that use it
     "lr_milestones": ("step",),
     "lr_factor": ("step", "plateau"),
@@ -157,7 +159,7 @@ class LearningRateConfig(OptimizerConfig):
         "reference",
         "learning-rate schedule after the warm-up; reference: SDPipe's",
         group="learning-rate schedule",
-        choices=("reference", "constant", "step", "poly", "cosine", "pieces", "plateau"),
+        choices=("reference", "constant", "linear", "step", "poly", "cosine", "pieces", "plateau"),
     )
     scale_lr: str = flag(
         "none",
@@ -166,6 +168,7 @@ class LearningRateConfig(OptimizerConfig):
     )
     warmup_epochs: float | None = flag(None, "warm-up length in epochs (default: ResNet 1, lbsgd 5)", metavar="N", ge=0)
     warmup_steps: int | None = flag(None, "warm-up length in steps (default: BERT 2000)", ge=0)
+    warmup_ratio: float | None = flag(None, "warm-up length as a fraction of all steps", metavar="R", ge=0)
     warmup_from: float = flag(
         0.0,
         "learning rate at the start of the warm-up",
@@ -201,6 +204,9 @@ class LearningRateConfig(OptimizerConfig):
             return 0
         if self.warmup_steps is not None:
             return self.warmup_steps
+        if self.warmup_ratio is not None:
+            steps = self.max_steps if self.steps_set_length and self.max_steps else self.epochs * updates_per_epoch
+            return math.ceil(self.warmup_ratio * steps)
         if self.warmup_epochs is not None:
             return round(self.warmup_epochs * updates_per_epoch)
         if self.optimizer == "lbsgd":
@@ -215,11 +221,13 @@ class LearningRateConfig(OptimizerConfig):
                 f"--scale-lr {self.scale_lr} with --optimizer lbsgd, which scales the learning rate itself; "
                 "leave it out"
             )
-        for name in ("warmup_epochs", "warmup_steps"):
-            if self.warmup_strategy == "lars" and getattr(self, name) is not None:
-                raise UserError(f"{option(name)} with --warmup-strategy lars, which has no warm-up; leave it out")
-        if self.warmup_epochs is not None and self.warmup_steps is not None:
-            raise UserError("--warmup-epochs and --warmup-steps were both given; give one")
+        given = [option(name) for name in WARMUP_LENGTHS if getattr(self, name) is not None]
+        if given and self.warmup_strategy == "lars":
+            raise UserError(f"{given[0]} with --warmup-strategy lars, which has no warm-up; leave it out")
+        if len(given) > 1:
+            raise UserError(f"{given[0]} and {given[1]} were both given; give one")
+        if (self.warmup_ratio or 0) > 1:
+            raise UserError(f"--warmup-ratio {self.warmup_ratio:g}: expected 0 to 1; give steps as --warmup-steps")
 
     def _check_decay(self) -> None:
         for name, schedules in SCHEDULES_BY_OPTION.items():

@@ -24,7 +24,7 @@ from pipeline.stage.weights import Weights
 REPLACED_OPTIONS = (
     *("optimizer", "learning_rate", "lr_schedule", "momentum", "nesterov", "adam_betas", "adam_eps", "weight_decay"),
     *("no_decay_norm_bias", "macrobatch_size", "warmup_strategy", "scale_lr", "warmup_epochs", "warmup_steps"),
-    *("warmup_from", "lr_milestones", "lr_factor", "lr_patience", "lr_pieces", "lr_power"),
+    *("warmup_ratio", "warmup_from", "lr_milestones", "lr_factor", "lr_patience", "lr_pieces", "lr_power"),
 )
 
 

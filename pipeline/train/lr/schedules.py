@@ -137,6 +137,7 @@ def make_learning_rate(
         "plateau": lambda: constant(lr),  # lowered by `pipeline.train.lr.scheduler`
         "step": lambda: step(lr, milestones=milestones, factor=factor),
         "poly": lambda: poly(lr, start=warmup, end=total, power=settings.lr_power or POLY_POWER),
+        "linear": lambda: poly(lr, start=warmup, end=total, power=1.0),
         "cosine": lambda: cosine(lr, start=warmup, end=total),
         "pieces": lambda: piecewise(parse_lr_pieces(settings.lr_pieces or ""), updates_per_epoch=updates_per_epoch),
     }

@@ -15,6 +15,7 @@ from pipeline.core.io.formatting import human_bytes
 from pipeline.core.trace import Span, busy_fraction, chrome_trace
 from pipeline.errors import UserError
 from pipeline.report.plots import draw_losses, draw_timeline, smooth
+from pipeline.report.progress import LiveProgress
 from pipeline.report.summary import (
     RankReport,
     mixing_text,
@@ -243,3 +244,25 @@ def test_summary_reports_synchronisation_statistics() -> None:
         "8 MB sent, of which 7.6 MB is tensor data; lost meanwhile: pipeline 2"
     )
     assert mixing_text(reports()) == ""
+
+
+@pytest.mark.parametrize(("variable", "columns"), [("COLUMNS", 80), ("COLUMNS", 50), ("HETURUN_COLUMNS", 80)])
+def test_the_summary_fits_the_terminal_with_whole_numbers(tmp_path, monkeypatch, capsys, variable, columns) -> None:
+    monkeypatch.setenv(variable, str(columns))
+    write_reports(tmp_path, [dataclasses.replace(each, spans=()) for each in reports()], curve=(), validations=())
+    table = capsys.readouterr().out.partition("written:")[0]
+    prefix = len(f"[{reports()[0].host}/0/0] ") if variable == "HETURUN_COLUMNS" else 0
+    assert prefix + max(map(len, table.splitlines())) <= columns
+    assert all(human_bytes(each.peak_bytes) in table for each in reports())
+    assert "weight versions" in (tmp_path / "summary.txt").read_text()
+
+
+def test_a_notebook_gets_a_bar_and_a_summary_file(tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setattr("builtins.get_ipython", type("ZMQInteractiveShell", (), {}), raising=False)
+    progress = LiveProgress(None)
+    for done in range(1, 5):
+        progress(done, 4, "epoch 1/1")
+    progress.close()
+    assert capsys.readouterr().err.endswith(f"\r{'━' * 30} 4/4 epoch 1/1\n")
+    write_reports(tmp_path, [dataclasses.replace(each, spans=()) for each in reports()], curve=(), validations=())
+    assert "samples/s" in (tmp_path / "summary.txt").read_text()

@@ -1,0 +1,25 @@
+"""Write the model in a checkpoint as files that its own library loads, without the training script."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from importlib import import_module
+from pathlib import Path
+
+from heturun.commands.parser import subcommand_parser
+
+USAGE = "heturun export CHECKPOINT DIR"
+EPILOG = """A transformers model becomes a directory for from_pretrained, with its tokenizer or processor, and a peft
+model its adapter. Any other model, and a checkpoint of an earlier release, becomes DIR/model.safetensors.
+"""
+
+
+def main(argv: Sequence[str]) -> int:
+    """Export, and print where to."""
+    parser = subcommand_parser("export", usage=USAGE, about=__doc__, epilog=EPILOG)
+    parser.add_argument("checkpoint", type=Path, metavar="CHECKPOINT", help="a checkpoint, or a directory of them")
+    parser.add_argument("target", type=Path, metavar="DIR", help="the directory to write, or a .safetensors file")
+    options = parser.parse_args(argv)
+    exporter = import_module("pipeline.api.export_checkpoint")  # by name, since it needs torch
+    print(exporter.export_checkpoint(options.checkpoint, options.target))
+    return 0

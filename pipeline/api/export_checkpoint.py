@@ -1,0 +1,75 @@
+"""`heturun export`: write the model in a checkpoint as `Result.export` would have, from the checkpoint alone."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from pipeline.api.export import WEIGHTS_FILE, write_directory, write_file
+from pipeline.api.model_files import LAYOUT_FILE
+from pipeline.checkpointing import dcp
+from pipeline.checkpointing.directory import VALUES_FILE, find_latest
+from pipeline.checkpointing.export_metadata import MODEL_FILES, export_metadata, write_config
+from pipeline.core.io.safe_parse import parse_json
+from pipeline.errors import UserError
+
+
+def export_checkpoint(checkpoint: Path, target: Path) -> str:
+    """Export a checkpoint, or the newest in a directory, and return a line that says what was written.
+
+    Raises:
+        UserError: there is no intact checkpoint, or the target cannot be written.
+    """
+    folder = find_latest(checkpoint) if checkpoint.is_dir() else None
+    if folder is None:
+        raise UserError(
+            f"{checkpoint}: no checkpoint there; give a directory of --checkpoint or pipe.save, or a step in it"
+        )
+    if (target / VALUES_FILE).exists():
+        raise UserError(f"{target} is a checkpoint itself; give another directory to write to")
+    values, files, weights = dcp.read_values(folder), _stored_files(folder), dcp.read_weights(folder)
+    weights |= {name: weights[owner] for name, owner in values.get("ties", {}).items() if owner in weights}
+    metadata, done = export_metadata(values.get("settings", {})), f"exported step {values['step']} to {target}"
+    if target.suffix == ".safetensors":
+        write_file(weights, target, metadata)
+        return done
+    stored = files.pop(LAYOUT_FILE, None)
+    layout = {WEIGHTS_FILE: {name: name for name in weights}} if stored is None else parse_json(stored)
+
+    def save(directory: Path) -> None:
+        for name, data in files.items():
+            _inside(directory, name, folder).write_bytes(data)
+        for name, names in layout.items():
+            write_file(_named(weights, names, folder), _inside(directory, name, folder), metadata)
+        write_config(values.get("config", {}), directory / WEIGHTS_FILE)
+
+    write_directory(save, target, values.get("settings", {}).get("init"))
+    if stored is None and not values.get("config"):
+        return f"{done}: {WEIGHTS_FILE}, for load_state_dict, since the checkpoint has no config of the model"
+    has_tokenizer = any("tokenizer" in name or "processor" in name for name in files)
+    return done if has_tokenizer else f"{done}, without a tokenizer or processor, since the checkpoint has none"
+
+
+def _stored_files(folder: Path) -> dict[str, bytes]:
+    shapes = {name: shape for name, shape in dcp.read_shapes(folder).items() if name.startswith(MODEL_FILES)}
+    found = {name: torch.empty(shape, dtype=torch.uint8) for name, shape in shapes.items()}
+    if found:
+        dcp.load(folder, found)
+    return {name.removeprefix(MODEL_FILES): data.numpy().tobytes() for name, data in found.items()}
+
+
+def _named(weights: Mapping[str, Tensor], names: Mapping[str, str], folder: Path) -> dict[str, Tensor]:
+    if missing := [name for name in names.values() if name not in weights]:
+        raise UserError(f"{folder} has no {missing[0]}, which its model needs; export to a .safetensors file")
+    return {key: weights[name] for key, name in names.items()}
+
+
+def _inside(directory: Path, name: str, folder: Path) -> Path:
+    path = directory / name
+    if not path.resolve().is_relative_to(directory.resolve()):
+        raise UserError(f"{folder} names a file outside the export, {name!r:.60}; give an intact checkpoint")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    return path

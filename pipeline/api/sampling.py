@@ -1,0 +1,83 @@
+"""Train in the order of a user's sampler: `fit` shares all epochs at its start, and `Pipeline` one pass at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from pipeline.checkpointing.resume import ResumeState
+from pipeline.datasets.seeding import generator_lock
+from pipeline.datasets.user_sampler import Loaded, SamplerOrder
+from pipeline.errors import UserError
+from pipeline.replicas.collectives import Collectives
+from pipeline.settings import Settings
+from pipeline.train.plan import sampler_order
+from pipeline.train.trainer import Trainer
+
+
+def with_sampler(split: Any, loaded: Loaded, settings: Settings, *, pipelines: int, first_epoch: int = 0) -> Any:
+    """Return the split whose epochs are those of the sampler, if there is one.
+
+    Raises:
+        UserError: --partition-data also sets the order.
+    """
+    if loaded.sampler is None:
+        return split
+    if settings.partition_data != "random":
+        raise UserError(f"--partition-data {settings.partition_data} and the sampler both set the order; give one")
+    multiple = settings.global_batch_size(pipelines) if loaded.drop_last else 1
+    order = SamplerOrder(loaded.sampler, split.size, seed=settings.seed, multiple=multiple, first_epoch=first_epoch)
+    return replace(split, size=order.size, order=order)
+
+
+def stored_order(resume: ResumeState | None) -> str | None:
+    """Return the order of the epoch in which a checkpoint was written, if it has one."""
+    if resume is None or not resume.position.samples:
+        return None
+    from pipeline.checkpointing import dcp  # slow to import
+
+    return dcp.read_values(resume.folder).get("order")
+
+
+def share_run(trainer: Trainer) -> None:
+    """Give all ranks of `fit` the leader's order of each epoch that is left."""
+    order, collectives, world = sampler_order(trainer.task.train), trainer.collectives, trainer.world
+    if order is None or trainer.settings.evaluate:
+        return
+    epochs, is_alone = (
+        range(trainer.plan.position.epoch, trainer.step_schedule.epochs),
+        world.identity.threads or world.size == 1,
+    )
+    draws = is_alone or (collectives.is_leader and not collectives.joined_late)
+    if draws:
+        order.restore(epochs.start, stored_order(trainer.plan.resume))
+    if is_alone:
+        with generator_lock():
+            order.share(epochs, draws=True, from_drawer=lambda value: value)
+    else:
+        order.share(epochs, draws=draws, from_drawer=collectives.broadcast_from_zero)
+        _check(order, epochs, collectives)
+
+
+def share_pass(order: SamplerOrder, epoch: int, collectives: Collectives, is_main: Callable[[], bool]) -> None:
+    """Give all ranks of a `Pipeline` the main rank's order of an epoch."""
+    epochs = range(epoch, epoch + 1)
+    while not order.share(epochs, draws=is_main(), from_drawer=partial(_from_any, collectives)):
+        collectives.barrier()  # the main rank was lost, and another is now
+    _check(order, epochs, collectives)
+
+
+def _from_any(collectives: Collectives, value: Any) -> str | None:
+    """Return the string that one rank gives, or raise its `UserError`; None if no live rank gives any."""
+    found = collectives.first_problem(None if value is None else f"{int(isinstance(value, UserError))}{value}")
+    if found is not None and found[0] == "1":
+        raise UserError(found[1:])
+    return None if found is None else found[1:]
+
+
+def _check(order: SamplerOrder, epochs: range, collectives: Collectives) -> None:
+    mine = order.problem(epochs, ranks=collectives.world.size, reference=collectives.reference_value)
+    if (problem := collectives.first_problem(mine)) is not None:
+        raise UserError(problem)

@@ -1,0 +1,242 @@
+"""A user's sampler or DataLoader as the order of each epoch, the same on all ranks.
+
+One rank draws the orders and sends them to the others, and a checkpoint keeps that of the epoch in progress. Beyond
+`SHARED_INDICES`, every rank draws for itself under the same seeds, so the sampler must then be repeatable.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler, Subset, default_collate
+
+from pipeline.core.stateless_rng import draw
+from pipeline.datasets.collate import Collate
+from pipeline.datasets.seeding import generator_lock, seeded_for_loading
+from pipeline.datasets.streams import is_stream
+from pipeline.errors import UserError
+
+SHARED_INDICES = 1 << 21  # of all epochs together; the coordinator keeps them for pipelines that join later
+_MESSAGE_CHARACTERS = 1 << 19  # half of what the coordinator accepts
+_CHANCE = 0.01  # below which two ranks' disjoint draws are taken for shards
+_SEED_STREAM = 2  # beside those of the two splits
+_UNSHARDED = "the pipelines divide the samples among themselves, so give a sampler over the whole data set"
+
+
+@dataclass(frozen=True)
+class Loaded:
+    """A data set, and what its DataLoader says about reading it.
+
+    Attributes:
+        sampler: None for a random order.
+        options: the loader's `batch_size` and `workers`, under the names of our options.
+    """
+
+    data: Any
+    collate: Collate | None = None
+    sampler: Any = None
+    drop_last: bool = False
+    options: Mapping[str, int] = field(default_factory=dict)
+
+
+def unwrap_loader(data: Any, sampler: Any = None, name: str = "data") -> Loaded:
+    """Take a DataLoader apart; any other data set is returned with `sampler`.
+
+    Raises:
+        UserError: the sampler is none, shards by rank, or conflicts with the data.
+    """
+    if not isinstance(data, DataLoader):
+        if sampler is not None:
+            _check_sampler(sampler)
+            if is_stream(data):
+                raise UserError("sampler= needs a map-style data set, and this one is iterable; shuffle it itself")
+        return Loaded(data, sampler=sampler)
+    if sampler is not None:
+        raise UserError(f"sampler= was given, but {name} is a DataLoader, which has its own; give it to the DataLoader")
+    batches = data.batch_sampler
+    if batches is None:
+        raise UserError(f"{name} is a DataLoader with batch_size=None; give one that collates single samples")
+    _check_sampler(batches)
+    if type(batches) is BatchSampler:
+        sampler, size, drop_last = batches.sampler, batches.batch_size, batches.drop_last
+    else:
+        sampler, size, drop_last = (flat := _FlatBatches(batches)), flat.batch_size, False
+    is_shuffled = type(sampler) is RandomSampler and not sampler.replacement and sampler.generator is None
+    if is_stream(data.dataset) or (is_shuffled and not drop_last and len(sampler) == len(data.dataset)):  # type: ignore[arg-type]
+        sampler = None
+    options = {"batch_size": size} | ({"workers": data.num_workers} if data.num_workers else {})
+    return Loaded(
+        data.dataset, None if data.collate_fn is default_collate else data.collate_fn, sampler, drop_last, options
+    )
+
+
+def held_out_samples(loaded: Loaded, seed: int) -> Any:
+    """Return the samples that a validation's DataLoader reads; a random subset of them comes in a fixed order."""
+    sampler = loaded.sampler
+    if sampler is None or (type(sampler) in (SequentialSampler, RandomSampler) and len(sampler) == len(loaded.data)):
+        return loaded.data
+    with seeded_for_loading(seed):
+        return Subset(loaded.data, [int(index) for index in getattr(sampler, "indices", sampler)])
+
+
+def _check_sampler(sampler: Any) -> None:
+    if isinstance(sampler, str | Mapping | Iterator) or not isinstance(sampler, Iterable):
+        raise UserError(f"sampler is {sampler!r:.60}; give a torch Sampler, or a list of indices")
+    for name in ("num_replicas", "num_processes", "world_size"):
+        if isinstance(shards := getattr(sampler, name, None), int) and shards > 1:
+            raise UserError(f"{type(sampler).__name__} shards the data by rank ({name}={shards}); {_UNSHARDED}")
+    for inner in (getattr(sampler, name, None) for name in ("sampler", "batch_sampler")):
+        if isinstance(inner, Iterable) and not isinstance(inner, Iterator):
+            _check_sampler(inner)
+
+
+class _FlatBatches:
+    """The indices of a batch sampler's batches, which must have one size, apart from a shorter one."""
+
+    def __init__(self, batches: Any) -> None:
+        self._batches = batches
+        with seeded_for_loading(0):
+            sizes = sorted(len(batch) for batch in batches)
+        if not sizes or len(set(sizes[1:])) > 1:
+            raise UserError(
+                f"{type(batches).__name__} makes batches of {sorted(set(sizes))[:5]} samples; expected one size, apart "
+                "from the last batch; give the order as sampler=, with batch_size="
+            )
+        self.batch_size, self._size = sizes[-1], sum(sizes)
+
+    def set_epoch(self, epoch: int) -> None:
+        getattr(self._batches, "set_epoch", lambda epoch: None)(epoch)
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __iter__(self) -> Iterator[int]:
+        return chain.from_iterable(sorted(self._batches, key=len, reverse=True))  # stable: only a short one moves
+
+
+class SamplerOrder:
+    """The `EpochOrder` of a sampler over `samples` samples.
+
+    Its entries are keys: the k-th repeat of index i in an epoch is i + k * samples, and so gets other random numbers.
+
+    Args:
+        multiple: an epoch is cut to a multiple of this, as by `drop_last`.
+        first_epoch: the epoch of the sampler's first iteration. Skipped epochs are drawn too, for one that has state.
+
+    Attributes:
+        size: the length of an epoch.
+    """
+
+    def __init__(self, sampler: Any, samples: int, *, seed: int, multiple: int = 1, first_epoch: int = 0) -> None:
+        self._sampler, self._samples, self._seed, self._next = sampler, samples, seed, first_epoch
+        self._name = type(sampler).__name__
+        self._fixed: dict[int, Tensor] = {}  # shared between the ranks, or restored
+        self._drawn: dict[int, Tensor] = {}  # the latest few
+        self._length = len(sampler) if hasattr(sampler, "__len__") else None
+        self._length = len(self._draw(first_epoch)) if self._length is None else self._length
+        self.size = self._length // multiple * multiple or self._length
+
+    def __call__(self, size: int, *, epoch: int, seed: int) -> Tensor:
+        return self._fixed[epoch] if epoch in self._fixed else self._draw(epoch)
+
+    def _draw(self, epoch: int) -> Tensor:
+        with generator_lock():
+            for each in () if epoch in self._drawn else range(min(self._next, epoch), epoch + 1):
+                self._drawn = dict(list(self._drawn.items())[-3:]) | {each: self._iterate(each)}
+                self._next = max(self._next, each + 1)
+            return self._drawn[epoch]
+
+    def _iterate(self, epoch: int) -> Tensor:
+        with seeded_for_loading(draw(self._seed, _SEED_STREAM, epoch)):
+            getattr(self._sampler, "set_epoch", lambda epoch: None)(epoch)
+            drawn = list(self._sampler)
+        try:
+            indices = np.array([each.__index__() for each in drawn], dtype=np.int64)
+        except (AttributeError, TypeError):
+            raise UserError(
+                f"{self._name} yields {drawn[0]!r:.40}; expected indices; give a batch sampler to a DataLoader"
+            ) from None
+        if self._length not in (None, len(indices)):
+            raise UserError(
+                f"{self._name} yields {len(indices)} indices in epoch {epoch}, not {self._length}; give every epoch "
+                "the same length"
+            )
+        if len(outside := indices[(indices < 0) | (indices >= self._samples)]):
+            raise UserError(
+                f"{self._name} yields index {outside[0]}; expected 0 to {self._samples - 1}, as in the data"
+            )
+        by_index = indices.argsort(kind="stable")
+        indices[by_index] += (
+            np.arange(len(indices)) - indices[by_index].searchsorted(indices[by_index])
+        ) * self._samples
+        return torch.from_numpy(indices)
+
+    # --- between the ranks, and in checkpoints
+
+    def stored(self, epoch: int) -> str | None:
+        """Return an epoch's order as text, unless it is too long to keep."""
+        return _encoded([self(self.size, epoch=epoch, seed=0)]) if self.size <= SHARED_INDICES else None
+
+    def restore(self, epoch: int, text: str | None) -> None:
+        """Continue an epoch in its `stored` order."""
+        if text is not None and len(order := _decoded(text)) == self._length:
+            self._fixed[epoch] = order
+
+    def share(self, epochs: range, *, draws: bool, from_drawer: Callable[[Any], Any]) -> bool:
+        """Give all ranks the orders of the one that `draws`; return False if that was lost meanwhile.
+
+        Args:
+            from_drawer: a collective that returns that rank's string, and raises its `UserError`.
+        """
+        shared = epochs[: SHARED_INDICES // max(1, self.size)]
+        parts: list[Any] = [None]
+        if draws:
+            try:
+                text = _encoded([self(self.size, epoch=epoch, seed=0) for epoch in shared])
+            except UserError as error:
+                from_drawer(error)
+                raise
+            parts = [text[n : n + _MESSAGE_CHARACTERS] for n in range(0, len(text), _MESSAGE_CHARACTERS)]
+        count = from_drawer(str(len(parts)) if draws else None)
+        received = [from_drawer(parts[n] if draws else None) for n in range(int(count or 0))]
+        if count is None or None in received:
+            return False
+        orders = _decoded("".join(received))
+        self._fixed = dict(zip(shared, orders.view(len(shared), -1) if shared else (), strict=True))
+        return True
+
+    def problem(self, epochs: range, *, ranks: int, reference: Callable[[Any], Any]) -> str | None:
+        """Return why this rank cannot use the sampler, after `share`; `reference` returns one rank's value on all."""
+        if unshared := [epoch for epoch in epochs[-1:] if epoch not in self._fixed]:
+            first = next(epoch for epoch in epochs if epoch not in self._fixed)
+            digest = zlib.crc32(self._draw(first).numpy().data)
+            if reference(digest) != digest:
+                return (
+                    f"{self._name} draws another order on each rank, and {unshared[0] + 1} epoch(s) of {self.size} "
+                    "indices are too many to send; seed its generator alike on all ranks, and do not shard by rank"
+                )
+        elif epochs and 2 * self.size <= self._samples + 1 and (self.size + 1) * ranks > self._samples:
+            mine, theirs = self._draw(epochs[0]), self._fixed[epochs[0]]
+            are_disjoint = max(mine.max(), theirs.max()) < self._samples and not torch.isin(mine, theirs).any()
+            by_chance = math.prod(max(0.0, 1 - self.size / (self._samples - n)) for n in range(self.size))
+            if are_disjoint and by_chance < _CHANCE:
+                return f"{self._name} gives each rank other samples, so it shards the data by rank; {_UNSHARDED}"
+        return None
+
+
+def _encoded(orders: list[Tensor]) -> str:
+    data = b"".join(order.numpy().astype("<i8").tobytes() for order in orders)
+    return base64.b64encode(zlib.compress(data, 1)).decode()
+
+
+def _decoded(text: str) -> Tensor:
+    return torch.from_numpy(np.frombuffer(zlib.decompress(base64.b64decode(text)), dtype="<i8").astype(np.int64))
