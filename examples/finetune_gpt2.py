@@ -26,10 +26,9 @@ held_out = len(rows) // 50 + 1
 
 model = AutoModelForCausalLM.from_pretrained(args.pretrained)
 result = heturun.fit(model, rows[held_out:], val=rows[:held_out], learning_rate=5e-5, argv=flags)
-result.export(args.output)
+result.export(args.output, processing_class=tokenizer)
 
 if result.is_main:  # transformers loads the export, and finds the same validation loss
-    tokenizer.save_pretrained(args.output)
     tuned = AutoModelForCausalLM.from_pretrained(args.output)
     with torch.no_grad():
         losses = [tuned(row["input_ids"][None], labels=row["labels"][None]).loss for row in rows[:held_out]]

@@ -27,7 +27,7 @@ held_out = len(rows) // 50 + 1
 lora = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules=["c_attn"], fan_in_fan_out=True)
 model = get_peft_model(AutoModelForCausalLM.from_pretrained(args.pretrained), lora)
 result = heturun.fit(model, rows[held_out:], val=rows[:held_out], learning_rate=5e-4, argv=flags)
-result.export(args.output)
+result.export(args.output, processing_class=tokenizer)
 
 if result.is_main:  # peft loads the adapter, and finds the same validation loss
     tuned = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(args.pretrained), args.output)

@@ -27,10 +27,8 @@ held_out = len(rows) // 50 + 1
 model = AutoModelForSeq2SeqLM.from_pretrained(args.pretrained)
 pad = DataCollatorForSeq2Seq(tokenizer)  # to the longest sample of each micro-batch
 result = heturun.fit(model, rows[held_out:], val=rows[:held_out], collate=pad, learning_rate=3e-4, argv=flags)
-result.export(args.output)
+result.export(args.output)  # with the collator's tokenizer
 
+restored = result.generate(**tokenizer(prompts[0], return_tensors="pt"), max_new_tokens=64)  # on all ranks
 if result.is_main:
-    tokenizer.save_pretrained(args.output)
-    tuned = AutoModelForSeq2SeqLM.from_pretrained(args.output)
-    restored = tuned.generate(**tokenizer(prompts[0], return_tensors="pt"), max_new_tokens=64)
     print(prompts[0], "->", tokenizer.decode(restored[0], skip_special_tokens=True))

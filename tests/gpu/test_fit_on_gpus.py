@@ -51,7 +51,11 @@ def train_rank(name, own_loop, directory):
                     pipe.step(batch)
             pipe.export("trained.safetensors")
     else:
-        heturun.fit(model, rows, val=rows, optimizer=optimizer, epochs=STEPS, **options).export("trained.safetensors")
+        result = heturun.fit(model, rows, val=rows, optimizer=optimizer, epochs=STEPS, **options)
+        result.export("trained.safetensors")
+        prompt = {"input_ids": torch.tensor([[5, 6, 7]]), "max_new_tokens": 3}
+        tokens = result.generate(**prompt)
+        assert not result.is_main or torch.equal(tokens, result.model.generate(**prompt))
     return bool(simulated_gpu.counters.pcie)
 
 

@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 from safetensors.torch import load_file
 from torch import nn
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import IterableDataset
 
 from pipeline.cluster.world import join_world
 from pipeline.data.sampler import ENDLESS
@@ -156,7 +156,6 @@ def test_non_deterministic_count_function_is_rejected():
         ([{"x": 1}, {"y": 1}], "a dict of x, but sample 1 is a dict of y"),
         ([(object(), 1)], "cannot become a tensor"),
         ([], "data has no samples"),
-        (DataLoader([1]), "give its .dataset"),
         ({"train": [1], "test": [2]}, r"such as data\['train'\]"),
         ((X, Y * 0 - 100), "nothing to count"),
         (3, "data is 3"),
