@@ -84,7 +84,9 @@ TRAININGS = {
     },
     "3f12d12": {
         "sgd": Run(f"{TWO_STAGES} --pipeline gpipe {SGD}", OUTPUTS),
-        **{kind: Run("--placement local_2x1", script=(USER_SCRIPT, kind)) for kind in ("fit", "loop", "stream")},
+        **{
+            kind: Run("--placement local_2x1", script=(USER_SCRIPT, kind)) for kind in ("fit", "loop", "stream", "lora")
+        },
     },
 }
 PROFILED = ("python3", *BERT, "--placement", "local_2x1", "--pipeline", "gpipe")

@@ -1,12 +1,14 @@
 """A user's script, which make_fixtures.py runs with a release and test_released_files.py with today's code.
 
-The first argument is `fit` or `loop`, both with the user's optimiser and scheduler, or `stream`.
+The first argument is `fit` or `loop`, both with the user's optimiser and scheduler, or `stream`, or `lora`.
 """
 
 import argparse
 import sys
+import tempfile
 
 import torch
+from safetensors.torch import save_file
 from torch import nn
 from torch.utils.data import IterableDataset
 
@@ -39,8 +41,25 @@ def own_loop(model, optimizer, scheduler, argv):
             pipe.export(paths.export)
 
 
+def lora(argv):
+    """Train adapters on frozen weights that are read from `init`."""
+    from peft import LoraConfig, get_peft_model
+
+    base = nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 3))
+    with tempfile.NamedTemporaryFile(suffix=".safetensors") as file:
+        save_file(base.state_dict(), file.name)
+        model = get_peft_model(base, LoraConfig(r=2, target_modules=["0", "2"]))
+        for layer in (base[0], base[2]):
+            layer.base_layer.to("meta")
+        options = {"batch_size": 8, "microbatches": 2, "epochs": 2, "learning_rate": 0.05}
+        heturun.fit(model, (X, Y), init=file.name, argv=argv, **options)
+
+
 def main(kind, *argv):
     torch.manual_seed(0)
+    if kind == "lora":
+        lora(argv)
+        return
     model = nn.Sequential(nn.Linear(4, 6, bias=False), nn.BatchNorm1d(6), nn.Tanh(), nn.Linear(6, 3))
     groups = [{"params": model[:2].parameters()}, {"params": model[3].parameters(), "lr": 0.02, "weight_decay": 0.0}]
     optimizer = torch.optim.AdamW(groups, lr=0.05, amsgrad=True)
