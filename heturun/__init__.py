@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from pipeline.api.cut import cut
     from pipeline.api.fit import fit
     from pipeline.api.loop import Pipeline
+    from pipeline.api.quantize import quantize
     from pipeline.api.recipe import recipe_task, run_recipe
     from pipeline.api.result import Result
     from pipeline.train.evaluator import EvalPrediction, PredictionOutput
@@ -24,6 +25,7 @@ __all__ = [
     "__version__",
     "cut",
     "fit",
+    "quantize",
     "recipe_task",
     "run_recipe",
 ]
@@ -36,6 +38,7 @@ __getattr__ = exports(
         "Result": "pipeline.api.result",
         "cut": "pipeline.api.cut",
         "fit": "pipeline.api.fit",
+        "quantize": "pipeline.api.quantize",
         "recipe_task": "pipeline.api.recipe",
         "run_recipe": "pipeline.api.recipe",
     },

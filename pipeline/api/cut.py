@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
 from functools import partial
 from pathlib import Path
@@ -17,9 +18,13 @@ from pipeline.cluster.exit_handler import control_channel
 from pipeline.cluster.rank_info import identify
 from pipeline.cluster.rendezvous import share_progress
 from pipeline.cluster.world import World
+from pipeline.core.io.hf_hub import is_hub_model_id
 from pipeline.core.log import get_logger, logging_rank
-from pipeline.errors import UserError
+from pipeline.errors import UserError, attempt
+from pipeline.models.origins import Origin, StoredTensor, dtype_name
+from pipeline.models.quantised import VALUE, is_packed, quantisation_of, scale_names
 from pipeline.models.replay import cut as replay
+from pipeline.models.replay.adapters import adapters_of
 from pipeline.models.replay.batch import BatchFormat, Loss
 from pipeline.models.replay.meta import Stored
 from pipeline.models.replay.trial import CPU, Conditions
@@ -30,6 +35,9 @@ from pipeline.train.chunked_loss import max_logit_bytes
 from pipeline.train.plan import AMP, microbatch_size
 
 logger = get_logger(__name__, rank_zero_only=True)
+
+_ADDED_BY_PEFT = re.compile(r"^base_model\.(model\.)?|(?<=\.)(base_layer|original_module|token_adapter)\.")
+_SAVED_COPY = re.compile(r"\.modules_to_save\.[^.]+\.")
 
 
 def cut(
@@ -91,7 +99,11 @@ def cut_for_run(
         microbatch_size=microbatch_size(settings),
         max_logit_bytes=max_logit_bytes(settings, world.device),
     )
-    stored = stored_weights(model, settings.init) if settings.init is not None and is_on_meta(model) else None
+    stored = None
+    if is_on_meta(model) and (settings.dry_run or settings.measure) and not _is_at_hand(settings.init):
+        stored = _without_weights(model)
+    elif is_on_meta(model) and settings.init is not None:
+        stored = stored_weights(model, settings.init)
     return replay.cut(model, batches, loss=loss, stored=stored, options=options)
 
 
@@ -103,6 +115,29 @@ def trial_conditions(settings: Settings, world: World) -> Conditions:
 def is_on_meta(model: object) -> bool:
     """Return whether any of a module's weights are on the meta device."""
     return isinstance(model, nn.Module) and any(tensor.is_meta for _, tensor in named_state(model))
+
+
+def _is_at_hand(init: str | None) -> bool:
+    """Whether a run that needs no weights can look at those of `init` without downloading them; says why not."""
+    if init is None:
+        return False
+    found = "it is not on this host" if is_hub_model_id(init) else attempt(lambda: open_source(init))
+    if not isinstance(found, Source):
+        logger.warning(f"warning: the weights of init={init!r} are not checked ({found}); training will need them")
+    return isinstance(found, Source)
+
+
+def _without_weights(model: nn.Module) -> Stored:
+    """Return zeros in place of stored tensors; tracing and measuring read only those of buffers."""
+
+    def zeros(tensor: torch.Tensor, name: str) -> torch.Tensor:
+        return torch.zeros(tensor.shape, dtype=tensor.dtype, device="cpu")
+
+    return {
+        name: StoredTensor(Origin("", {VALUE: name}, dtype_name(each.dtype)), partial(zeros, each))
+        for name, each in named_state(model)
+        if each.is_meta
+    }
 
 
 def stored_weights(model: nn.Module, init: str | Path) -> Stored:
@@ -127,23 +162,46 @@ def stored_weights(model: nn.Module, init: str | Path) -> Stored:
             f"init={str(init)!r} has none of the model's tensors: it has names like {next(iter(source.shapes))}, the "
             f"model like {next(iter(state), 'none')}; name the weights that were saved from such a model"
         )
-    for name, theirs in paired.items():
-        if state[name].shape != source.shapes[theirs]:
-            raise UserError(
-                f"init={str(init)!r}: {name} has shape {tuple(source.shapes[theirs])} there, "
-                f"{tuple(state[name].shape)} in the model; build the model with the config of those weights"
-            )
-    of_tensor = {id(state[name]): theirs for name, theirs in reversed(paired.items())}
-    kept = [name for name, tensor in state.items() if id(tensor) not in of_tensor]
+    origins = {name: _origin(model, name, state[name], source, theirs) for name, theirs in paired.items()}
+    of_tensor = {id(state[name]): origin for name, origin in reversed(origins.items())}
+    for name, tensor in state.items():  # peft's trained copy of a module starts as the original, which may be tied
+        original = state.get(_SAVED_COPY.sub(".original_module.", name))
+        if id(original) in of_tensor:
+            of_tensor.setdefault(id(tensor), of_tensor[id(original)])
+    used.update(name for origin in origins.values() for name in origin.names.values())
+    adapters = {id(each) for adapter in adapters_of(model) for each in adapter.parameters.values()}
+    kept = [name for name, tensor in state.items() if id(tensor) not in of_tensor and id(tensor) not in adapters]
     unused = sorted(source.shapes.keys() - used)
     notes = [f"; {what}: {_some(names)}" for what, names in (("not in it", kept), ("not used", unused)) if names]
     logger.info(f"initial weights from {source.where}: {len(of_tensor)} tensors{''.join(notes)}")
-    return {name: partial(source.read, of_tensor[id(each)]) for name, each in state.items() if id(each) in of_tensor}
+    return {
+        name: StoredTensor(of_tensor[id(each)], source.read) for name, each in state.items() if id(each) in of_tensor
+    }
+
+
+def _origin(model: nn.Module, name: str, tensor: torch.Tensor, source: Source, theirs: str) -> Origin:
+    """Return how a tensor of the model is made from the source's `theirs`; raises `UserError` if it cannot be."""
+    path, _, key = name.rpartition(".")
+    module, scales = model.get_submodule(path), scale_names(theirs, source.shapes)
+    quantisation, shape, dtype = None, tensor.shape, tensor.dtype
+    if scales and not is_packed(module, key):
+        raise UserError(
+            f"init={source.where!r}: {theirs} is quantised there, but not in the model; call heturun.quantize on the "
+            "model, with the config of those weights"
+        )
+    if is_packed(module, key) and not scales:
+        quantisation, shape, dtype = quantisation_of(module)
+    if shape != source.shapes[theirs]:
+        raise UserError(
+            f"init={source.where!r}: {name} has shape {tuple(source.shapes[theirs])} there, {tuple(shape)} in the "
+            "model; build the model with the config of those weights"
+        )
+    return Origin(source.address, {VALUE: theirs, **scales}, dtype_name(dtype), quantisation)
 
 
 def _paired_names(model: nn.Module, names: list[str], source: Source) -> dict[str, str]:
     """Pair names as they are, else without what peft adds, else also without transformers' base model prefix."""
-    plain = [name.removeprefix("base_model.model.").replace(".base_layer.", ".") for name in names]
+    plain = [_ADDED_BY_PEFT.sub("", name) for name in names]
     prefix = f"{getattr(model, 'base_model_prefix', '')}."
     best: dict[str, str] = {}
     for spelling in (names, plain, [name.removeprefix(prefix) for name in plain]):

@@ -23,13 +23,14 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from pipeline.api.export_files import is_exported_file, replace_export
-from pipeline.api.final_weights import IS_NONE, like, put_missing_state, values_by_id
+from pipeline.api.final_weights import IS_NONE, is_peft_model, like, put_missing_state, values_by_id
 from pipeline.checkpointing.export_metadata import METADATA, transformers_config, write_config
 from pipeline.core.io.atomic_write import atomic_replace, describe_write_error, fsync_directory
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel, owner_of
 from pipeline.models.module_copies import with_tensors
+from pipeline.models.quantised import quantised_layers
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.units import copy_modules, named_state
 from pipeline.stage.state_dict import EXTRA_STATE, packed
@@ -73,8 +74,12 @@ def export_model(
     trained = with_tensors(source, _twins(source, weights))
     put_missing_state(trained, weights)
     trained.register_state_dict_post_hook(_pack_extra_state)  # type: ignore[no-untyped-call]
-    _finite(dict(trained.named_parameters()))
-    if not hasattr(trained, "save_pretrained") or target.suffix == ".safetensors":
+    is_file = not hasattr(trained, "save_pretrained") or target.suffix == ".safetensors"
+    unchecked = {id(layer.weight) for _, layer in quantised_layers(trained)}  # packed bits may look like NaN
+    if is_peft_model(source) and not is_file:  # an adapter does not need the base model's weights
+        unchecked |= {id(each) for each in trained.parameters() if each.is_meta and not each.requires_grad}
+    _finite({name: each for name, each in trained.named_parameters() if id(each) not in unchecked})
+    if is_file:
         return _write_state(trained.state_dict(), target, processing_class)
     if processing_class is None:
         logger.info(f"{target} gets no tokenizer or processor; to include one, give processing_class=")

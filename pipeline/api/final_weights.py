@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import math
 import os
+import sys
 import tempfile
-from collections.abc import Mapping
+import warnings
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -14,9 +17,12 @@ from torch import Tensor, nn
 
 from pipeline.api.initial_weights import as_bytes
 from pipeline.api.job import chief_host
+from pipeline.checkpointing.base_weights import BaseReader, by_reference
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.world import World
-from pipeline.models.replay.released import give_value
+from pipeline.models.origins import BASE, Origin
+from pipeline.models.quantised import entry_name, put_scales
+from pipeline.models.replay.released import give_value, parameter_like
 from pipeline.models.replay.units import named_state
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import find_homes
@@ -24,6 +30,7 @@ from pipeline.train.worker import Worker
 
 Weights = dict[str, Tensor]  # by name in the whole model; a tied weight under one of its names
 IS_NONE = "._is_none"  # follows the name of a buffer that is None, in an entry of `Weights` without a meaningful value
+ORIGIN = "._origin"  # follows the name of a frozen weight, in an entry that has its `Origin` in place of its value
 
 
 def stage_weights(stage: Stage, *, copy: bool = True) -> Weights:
@@ -42,7 +49,7 @@ def _copied(weights: Weights, stage: Stage) -> Weights:
     }
 
 
-def collect_weights(trainer: Worker, own: Weights, *, on_disk: bool = False) -> Weights | None:
+def collect_weights(trainer: Worker, own: Weights, *, on_disk: bool = False, model: object = None) -> Weights | None:
     """Return the whole model's weights on the main rank, and None on the others. All ranks call it, at a sync point.
 
     The main rank is the lowest live one on the chief's host, else the lowest live one. It receives the weights from the
@@ -51,8 +58,12 @@ def collect_weights(trainer: Worker, own: Weights, *, on_disk: bool = False) -> 
     Args:
         own: this rank's `stage_weights`, which may be live: the main rank copies them, and the others only send them.
         on_disk: keep what is received in a temporary file, for a model that may not fit into memory.
+        model: if it is peft's, its frozen weights that `init` has are not sent; see `LeftOutWeights`.
     """
     collectives, world = trainer.collectives, trainer.world
+    if is_peft_model(model) and world.num_stages > 1:
+        state = by_reference(trainer.stage, {f"model.{name}": each for name, each in own.items()})
+        own = {name.partition(".")[2] + ORIGIN * name.startswith(BASE): each for name, each in state.items()}
     chief, places = chief_host(world), world.places
     while True:
         live = map(int, collectives.sum_over_all({str(world.rank): 1.0}))
@@ -92,6 +103,41 @@ def _empty(shape: list[int], dtype: torch.dtype, on_disk: bool) -> Tensor:
     return torch.empty(shape, dtype=dtype)
 
 
+def is_peft_model(model: object) -> bool:
+    """Whether a model's `save_pretrained` writes only its adapters."""
+    peft = sys.modules.get("peft")
+    return peft is not None and isinstance(model, peft.PeftModel)
+
+
+class LeftOutWeights:
+    """The frozen weights that `collect_weights` has not gathered, which are read from their source when needed."""
+
+    def __init__(self, weights: Mapping[str, Tensor]) -> None:
+        found = ((name, each) for name, each in weights.items() if name.endswith(ORIGIN))
+        self.origins = {name.removesuffix(ORIGIN): Origin.from_tensor(each) for name, each in found}
+        self._reader = BaseReader()
+        self._reader.open(self.origins.values())
+
+    def read(self, names: Iterable[str]) -> Weights:
+        """Return these weights with their scales, in temporary files; raises `UserError` if the source has changed."""
+        return {
+            entry_name(name, key): _empty(list(each.shape), each.dtype, on_disk=True).copy_(each)
+            for name in names
+            for key, each in self._reader.read(name, self.origins[name])[0].items()
+        }
+
+    def part_of_adapters(self, model: Any) -> list[str]:
+        """Return the names of those that peft saves with the adapters, as it may the embeddings."""
+        from peft import get_peft_model_state_dict
+
+        tensors = dict(named_state(model))
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # saving gives them again
+            saved = {name for each in model.peft_config for name in get_peft_model_state_dict(model, adapter_name=each)}
+        needed = {id(tensors[name]) for name in saved & tensors.keys()}
+        return [name for name in self.origins if id(tensors[name]) in needed]
+
+
 def values_by_id(model: nn.Module, weights: Mapping[str, Tensor]) -> dict[int, Tensor]:
     """Return id(tensor) -> value, for the model's tensors that `weights` has under any of their names."""
     return {id(tensor): weights[name] for name, tensor in named_state(model) if name in weights}
@@ -116,7 +162,8 @@ def copy_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
 
 
 def put_missing_state(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
-    """Give the model its extra state, and the buffers that were None or have become None."""
+    """Give the model its extra state, its quantised layers' scales, and the buffers that were or have become None."""
+    put_scales(model, weights)
     device = next((each.device for each in model.parameters() if not each.is_meta), None)
     for name, home in sorted(find_homes([("", model)]).items(), key=lambda item: item[1].is_extra):
         if name + IS_NONE in weights or (name in weights and home.buffer is None):
@@ -124,5 +171,5 @@ def put_missing_state(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
 
 
 def like(tensor: Tensor, value: Tensor) -> Tensor:
-    """Return `value` as a parameter if `tensor` is one."""
-    return nn.Parameter(value, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else value
+    """Return `value` as a parameter of the same class if `tensor` is one."""
+    return parameter_like(tensor, value) if isinstance(tensor, nn.Parameter) else value

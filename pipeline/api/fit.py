@@ -215,7 +215,7 @@ def _run(
         steps=hooks.steps,
         val_losses=hooks.val_losses,
         settings=settings,
-        weights=hooks.all,
+        _weights=hooks.all,
         _model=model,
         _generation=hooks.generation,
         _processing_class=processing_class,
@@ -276,8 +276,8 @@ class _FitHooks(RunHooks):
         self.val_losses = tuple(float(value) for _, value in validations)
         if not self._one_process:
             live = stage_weights(trainer.stage, copy=False)
-            self.all = collect_weights(trainer, live, on_disk=self._on_meta)
-            self.own = {name: (self.all or live)[name] for name in live}
+            self.all = collect_weights(trainer, live, on_disk=self._on_meta, model=self.module)
+            self.own = {name: (self.all or live).get(name, each) for name, each in live.items()}
         elif trainer.world.pipeline == trainer.replicas.writer_pipeline:
             self.own.update(stage_weights(trainer.stage))
             self.all = self.own

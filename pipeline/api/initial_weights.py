@@ -19,6 +19,7 @@ from pipeline.cluster.world import World
 from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel, build_selected
+from pipeline.models.quantised import attached_tensors
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.units import named_state
 from pipeline.replicas.collectives import Collectives
@@ -38,7 +39,8 @@ def share_initial_weights(model: LayeredModel, collectives: Collectives) -> None
     source = _source_of(model)
     group = world.pipeline_group() if collectives.is_elastic else dist.group.WORLD
     if group is not None:
-        _copy_first(_tensors_of(source), group, world)
+        attached = {f"attached tensor {n}": each.tensor for n, each in enumerate(attached_tensors(source))}
+        _copy_first(_tensors_of(source) | attached, group, world)
     if collectives.is_elastic:
         _check_same_constants(source, collectives)
 

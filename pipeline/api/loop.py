@@ -509,7 +509,7 @@ class Pipeline:
                 self._files.processing_class = processing_class
             if self._started is None and self._resume is not None:
                 weights = self._checkpoints.weights(self._resume) if self.is_main else None
-                Result(settings=self.settings, weights=weights, _model=self._model).export(
+                Result(settings=self.settings, _weights=weights, _model=self._model).export(
                     path, processing_class=self._files.processing_class
                 )
             else:

@@ -101,7 +101,7 @@ class LoopCheckpoints:
         """Return the whole model's weights in a checkpoint."""
         from pipeline.checkpointing import dcp
 
-        return dcp.read_weights(resume.folder)
+        return dcp.read_weights(resume.folder, init=self._settings.init)
 
 
 def _is_resized(scheduler: LRScheduler, stored: Any) -> bool:

@@ -185,8 +185,9 @@ class LoopRank:
     def _export(self, path: Path) -> None:
         trainer = self.trainer
         weights = stage_weights(trainer.stage, copy=self._world.size == 1)
-        whole = weights if self._world.size == 1 else collect_weights(trainer, weights, on_disk=self._on_meta)
-        result = Result(settings=trainer.settings, weights=whole, _model=self._model)
+        collect = partial(collect_weights, trainer, on_disk=self._on_meta, model=self._model)
+        whole = weights if self._world.size == 1 else collect(weights)
+        result = Result(settings=trainer.settings, _weights=whole, _model=self._model)
         trainer.raise_on_all(attempt(lambda: result.export(path, processing_class=self._files.processing_class)))
 
     def close(self) -> None:

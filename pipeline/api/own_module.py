@@ -10,6 +10,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from pipeline.models.modes import training_mode
+from pipeline.models.quantised import move_attached
 from pipeline.models.replay.units import held_tensors
 from pipeline.models.tensor_access import keeping_views
 
@@ -53,6 +54,7 @@ def _move_back(model: nn.Module, devices: dict[str, torch.device], addresses: se
             in_a_buffer = has_moved and tensor.untyped_storage().nbytes() > tensor.nbytes
             if in_a_buffer or tensor.device != device:
                 tensor.data = tensor.data.to(device, copy=True)
+    move_attached(model)
 
 
 def _address(tensor: torch.Tensor) -> int | None:

@@ -13,11 +13,12 @@ from typing import Any
 from torch import nn
 
 from pipeline.api.export import export_model, whole_model
-from pipeline.api.final_weights import IS_NONE
+from pipeline.api.final_weights import IS_NONE, ORIGIN, LeftOutWeights
 from pipeline.api.generation import Generation
 from pipeline.api.model_files import checked_processing_class
 from pipeline.core.log import get_logger
 from pipeline.models.layered import LayeredModel
+from pipeline.models.replay.cut import CutModel
 from pipeline.settings import Settings
 from pipeline.stage.state_dict import unpacked
 
@@ -32,28 +33,40 @@ class Result:
         steps: the number of optimiser steps of the run, including those before a resume.
         val_losses: the loss of every validation.
         settings: all options of the run.
-        weights: on the main rank, the final state dict; a tied weight has one of its names.
     """
 
     steps: int = 0
     val_losses: tuple[float, ...] = ()
     settings: Settings = field(repr=False)
-    weights: Mapping[str, Any] | None = field(default=None, repr=False)
+    _weights: Mapping[str, Any] | None = field(default=None, repr=False)
     _model: nn.Module | LayeredModel = field(repr=False)
     _generation: Generation | None = field(default=None, repr=False)
     _processing_class: Any = field(default=None, repr=False)
     _unset: dict[str, Any] = field(default_factory=dict, init=False, repr=False)
+    _left_out: LeftOutWeights = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        if self.weights is not None:
-            self._unset.update({name: each for name, each in self.weights.items() if name.endswith(IS_NONE)})
-            state = {name: unpacked(each) for name, each in self.weights.items() if name not in self._unset}
-            object.__setattr__(self, "weights", state)
+        object.__setattr__(self, "_left_out", LeftOutWeights(self._weights or {}))
+        if self._weights is not None:
+            self._unset.update({name: each for name, each in self._weights.items() if name.endswith(IS_NONE)})
+            state = {
+                name: unpacked(each) for name, each in self._weights.items() if not name.endswith((IS_NONE, ORIGIN))
+            }
+            object.__setattr__(self, "_weights", state)
+
+    @cached_property
+    def weights(self) -> Mapping[str, Any] | None:
+        """On the main rank, the final state dict; a tied weight has one of its names.
+
+        Raises:
+            UserError: the frozen weights of a peft model are read from `init` now, and have changed there.
+        """
+        return None if self._weights is None else self._left_out.read(self._left_out.origins) | dict(self._weights)
 
     @property
     def is_main(self) -> bool:
         """Whether this is the one process that has all weights: the lowest live rank on the chief's host."""
-        return self.weights is not None
+        return self._weights is not None
 
     @property
     def val_loss(self) -> float | None:
@@ -91,9 +104,13 @@ class Result:
             UserError: the path cannot be written, or the weights are NaN.
         """
         processor = self._processing_class if checked_processing_class(processing_class) is None else processing_class
-        if self.weights is None:
+        if self._weights is None:
             return None
-        weights = {**self.weights, **self._unset}
+        if self._left_out.origins and not str(path).endswith(".safetensors"):
+            module = self._model.recipe.template if isinstance(self._model, CutModel) else self._model
+            weights = {**self._left_out.read(self._left_out.part_of_adapters(module)), **self._weights, **self._unset}
+        else:
+            weights = {**(self.weights or {}), **self._unset}
         written = export_model(self._model, weights, path, init=self.settings.init, processing_class=processor)
         logger.info("exported %s on %s", written, os.environ.get("HETURUN_HOST") or socket.gethostname())
         return written

@@ -16,7 +16,7 @@ import pickle
 import shutil
 import socket
 import warnings
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -30,6 +30,7 @@ from torch.distributed.checkpoint.filesystem import FileSystemWriter
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 
 from pipeline.checkpointing import dcp_metadata
+from pipeline.checkpointing.base_weights import BaseReader
 from pipeline.checkpointing.directory import (
     VALUES_FILE,
     Writer,
@@ -42,6 +43,7 @@ from pipeline.checkpointing.directory import (
 from pipeline.checkpointing.directory import find_latest as find_latest
 from pipeline.checkpointing.export_metadata import export_metadata
 from pipeline.checkpointing.manifest import Manifest, from_text, to_text
+from pipeline.checkpointing.weight_files import Source
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.core.io.atomic_write import (
     FileChecksum,
@@ -52,6 +54,8 @@ from pipeline.core.io.atomic_write import (
     write_bytes,
 )
 from pipeline.errors import CoordinatorLost, Fenced, PeerLost, TooFewReplicas, UntrustedMessage, UserError
+from pipeline.models.origins import BASE, Origin
+from pipeline.models.quantised import entry_name
 
 METADATA_FILE = ".metadata"
 _FORWARDED_ERRORS: Mapping[str, type[Exception]] = {
@@ -212,10 +216,14 @@ def load(checkpoint: str | Path, wanted: Mapping[str, Tensor]) -> None:
     Raises:
         UserError: a name is absent, a shape differs, or a file is absent or damaged; one line names it.
     """
-    checkpoint = Path(checkpoint)
-    stored = _read_metadata(checkpoint)
+    _load(Path(checkpoint), _read_metadata(Path(checkpoint)), wanted, set())
+
+
+def _load(checkpoint: Path, stored: Metadata, wanted: Mapping[str, Tensor], verified: set[str]) -> None:
     _check_wanted(checkpoint, stored, wanted)
-    _check_files(checkpoint, {info.relative_path for info in _infos(stored, wanted)})
+    if files := {info.relative_path for info in _infos(stored, wanted)} - verified:
+        _check_files(checkpoint, files)
+        verified |= files
     with _reading(checkpoint):
         state_dict_loader.load(
             {name: tensor.detach() for name, tensor in wanted.items()},
@@ -224,20 +232,76 @@ def load(checkpoint: str | Path, wanted: Mapping[str, Tensor]) -> None:
         )
 
 
-def read_weights(checkpoint: str | Path, *, prefix: str = "model.") -> dict[str, Tensor]:
+def read_weights(checkpoint: str | Path, *, prefix: str = "model.", init: str | None = None) -> dict[str, Tensor]:
     """Return the weights of all stages of a checkpoint under the model's own names; tied ones may come only once.
 
+    Args:
+        init: where the frozen weights are that it leaves out, if they have moved.
+
     Raises:
-        UserError: the checkpoint is damaged.
+        UserError: the checkpoint is damaged, or those weights are gone or have changed.
     """
-    stored = _read_metadata(Path(checkpoint)).state_dict_metadata
-    tensors = {
-        name: torch.empty(item.size, dtype=item.properties.dtype)
-        for name, item in stored.items()
-        if name.startswith(prefix) and isinstance(item, TensorStorageMetadata)
-    }
-    load(checkpoint, tensors)
-    return {name.removeprefix(prefix): tensor for name, tensor in tensors.items()}
+    reader = _WeightReader(Path(checkpoint), prefix, init)
+    return reader.stored(reader.stored_names) | {name: reader.read(name) for name in reader.left_out}
+
+
+def weight_reader(checkpoint: str | Path, *, init: str | None = None) -> Source:
+    """Return the same weights as `read_weights`, to be read one by one."""
+    reader = _WeightReader(Path(checkpoint), "model.", init)
+    return Source(
+        str(checkpoint), reader.shapes, reader.read, "checkpoint", read_values(checkpoint).get("settings", {})
+    )
+
+
+class _WeightReader:
+    """Reads a checkpoint's weights, and verifies each of its files once.
+
+    Attributes:
+        left_out: the name of a frozen weight or of one of its scales -> (the weight's name, the key in its entries).
+    """
+
+    def __init__(self, checkpoint: Path, prefix: str, init: str | None) -> None:
+        self._checkpoint, self._prefix, self._base = checkpoint, prefix, BaseReader(init)
+        self._metadata, self._verified = _read_metadata(checkpoint), set[str]()
+        self._items = {
+            name: item
+            for name, item in self._metadata.state_dict_metadata.items()
+            if isinstance(item, TensorStorageMetadata)
+        }
+        self.stored_names = [name.removeprefix(prefix) for name in self._items if name.startswith(prefix)]
+        records = self._load(name for name in self._items if name.startswith(BASE) and prefix == "model.")
+        self._origins = {name.removeprefix(BASE): Origin.from_tensor(each) for name, each in records.items()}
+        self.left_out = {
+            entry_name(name, key): (name, key) for name, each in self._origins.items() for key in each.shapes
+        }
+        self.shapes = {name: self._items[prefix + name].size for name in self.stored_names}
+        self.shapes |= {
+            each: torch.Size(self._origins[name].shapes[key]) for each, (name, key) in self.left_out.items()
+        }
+        self._unread: dict[tuple[str, str], Tensor] = {}  # the other entries of the weight that was read last
+
+    def stored(self, names: Iterable[str]) -> dict[str, Tensor]:
+        found = self._load(self._prefix + name for name in names)
+        return {name.removeprefix(self._prefix): tensor for name, tensor in found.items()}
+
+    def read(self, name: str) -> Tensor:
+        if name not in self.left_out:
+            return self.stored([name])[name]
+        weight, key = self.left_out[name]
+        unread = self._unread
+        if (tensor := unread.pop((weight, key), None)) is None:
+            entries, _ = self._base.read(weight, self._origins[weight])
+            tensor, self._unread = entries.pop(key), {(weight, each): value for each, value in entries.items()}
+        return tensor
+
+    def _load(self, names: Iterable[str]) -> dict[str, Tensor]:
+        items = {name: self._items[name] for name in names}
+        tensors = {
+            name: torch.empty(each.size, dtype=each.properties.dtype, device="cpu") for name, each in items.items()
+        }
+        if tensors:
+            _load(self._checkpoint, self._metadata, tensors, self._verified)
+        return tensors
 
 
 def export(
@@ -385,7 +449,8 @@ def _write_manifest(
         for stage in lists:
             shutil.rmtree(folder / f"stage-{stage}")
         files[METADATA_FILE] = file_checksum(folder / METADATA_FILE)
-        manifest = Manifest(step, dict(values), files, writer.run, writer.job, next_number(directory))
+        is_whole = not any(name.startswith(BASE) for each in lists.values() for name in each.state_dict_metadata)
+        manifest = Manifest(step, dict(values), files, writer.run, writer.job, next_number(directory), is_whole)
         write_bytes(folder / VALUES_FILE, to_text(manifest).encode())
     except OSError as error:
         raise UserError(describe_write_error(error, folder)) from error

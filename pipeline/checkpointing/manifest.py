@@ -5,7 +5,8 @@
      "sum": CRC-32 of all the above, serialised with sorted keys and without spaces}
 
 A run spans a fresh start and all the jobs that resume it; its checkpoints are numbered in the order of writing. Format
-1 had no run, job, number or sum.
+1 had no run, job, number or sum. Format 3 is format 2 for a checkpoint that leaves frozen weights out
+(`base_weights.py`); a release that would miss them refuses it by that number.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ from typing import Any, NamedTuple
 from pipeline.core.io.atomic_write import FileChecksum
 from pipeline.core.io.safe_parse import parse_json
 
-FORMAT = 2
+FORMAT, SELF_CONTAINED_FORMAT = 3, 2
 HEAD_BYTES = 512
 _HEAD = re.compile(
-    rb'^\{\s*"format": 2,\s*"run": "([^"\\]*)",\s*"job": "([^"\\]*)",\s*"number": (\d+),\s*"step": (\d+),'
+    rb'^\{\s*"format": [23],\s*"run": "([^"\\]*)",\s*"job": "([^"\\]*)",\s*"number": (\d+),\s*"step": (\d+),'
 )
 
 
@@ -41,6 +42,7 @@ class Manifest:
     run: str = ""
     job: str = ""
     number: int = 0
+    self_contained: bool = True
 
 
 class ManifestHeader(NamedTuple):
@@ -67,7 +69,7 @@ def to_text(manifest: Manifest) -> str:
         TypeError, ValueError: a value cannot be represented in JSON.
     """
     fields = {
-        "format": FORMAT,
+        "format": SELF_CONTAINED_FORMAT if manifest.self_contained else FORMAT,
         "run": manifest.run,
         "job": manifest.job,
         "number": manifest.number,
@@ -101,7 +103,8 @@ def from_text(text: str | bytes) -> Manifest:
         raise ValueError("is damaged")
     if not (isinstance(run, str) and isinstance(job, str) and isinstance(number, int)):
         raise ValueError("is damaged")
-    return Manifest(step, values, {name: _file_sum(pair) for name, pair in files.items()}, run, job, number)
+    sums = {name: _file_sum(pair) for name, pair in files.items()}
+    return Manifest(step, values, sums, run, job, number, fields["format"] <= SELF_CONTAINED_FORMAT)
 
 
 def _file_sum(pair: Any) -> FileChecksum:

@@ -92,6 +92,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "keep_every": 0,
         "chunked_loss": "off",
         "warmup_ratio": None,
+        "self_contained": True,
     }
 )
 

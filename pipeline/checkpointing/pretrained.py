@@ -10,47 +10,29 @@ parameter under any of its names, or under several.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
-from dataclasses import dataclass, field, replace
-from functools import cache
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from pipeline.checkpointing.directory import find_latest
+from pipeline.checkpointing.weight_files import Source as Source
+from pipeline.checkpointing.weight_files import checkpoint_at, open_files
 from pipeline.checkpointing.weight_names import pair_names
-from pipeline.core.io.hf_hub import fetch, is_hub_model_id, missing_owner_hint
-from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel
+from pipeline.models.origins import Loaded, Origin, checksum, dtype_name
+from pipeline.models.quantised import VALUE
 from pipeline.stage.stage import Stage
-from pipeline.stage.state_dict import EXTRA_STATE, find_homes, packed
+from pipeline.stage.state_dict import EXTRA_STATE, find_homes
+from pipeline.stage.weights import parameter_refs
 
 DERIVED = (".position_ids", ".token_type_ids")  # buffers of some versions that follow from the configuration
 OPTIONAL = (".num_batches_tracked",)  # that early versions of torch did not have
-WRAPPERS = ("state_dict", "model", "model_state_dict", "module", "net")  # keys of a state dict in a larger checkpoint
 UNUSED_ALIAS = "cls.predictions.bias"  # takes no part in BERT's forward; in an untied BERT it differs from decoder.bias
 UNLIKE_MXNET = ("mxnet-inception-v3", "mxnet-mobilenetv2")  # built from torchvision's layers, which are not MXNet's
 SHOWN = 4  # names in a line
-
-
-@dataclass(frozen=True)
-class Source:
-    """A source of weights: tensors by name, each read on demand; `shapes` are known beforehand.
-
-    Attributes:
-        format: "safetensors", "torch", "mxnet" or "checkpoint".
-        metadata: the header's metadata of a safetensors file, or the stored settings of a checkpoint.
-    """
-
-    where: str
-    shapes: Mapping[str, torch.Size]
-    read: Callable[[str], Tensor]
-    format: str = "torch"
-    metadata: Mapping[str, Any] = field(default_factory=dict)
 
 
 class Match(NamedTuple):
@@ -62,167 +44,14 @@ class Match(NamedTuple):
     superfluous: list[str]  # of the source
 
 
-# --- reading
-
-
 def open_source(path: str | Path, config: Mapping[str, Any] | None = None) -> Source:
-    """Open a file, a directory or a model on the hub; its config.json, if any, must agree with `config`.
+    """Open a checkpoint, or else what `open_files` opens; raises `UserError` as that does."""
+    folder = checkpoint_at(path)
+    if folder is None:
+        return open_files(path, config)
+    from pipeline.checkpointing import dcp  # slow to import
 
-    Raises:
-        UserError: it cannot be read, holds no tensors, or is of another configuration.
-    """
-    if is_hub_model_id(path):
-        return _named(str(path), open_source(_download(str(path)), config))
-    path = Path(path)
-    try:
-        source = _open_folder(path, config or {}) if path.is_dir() else _open_file(path)
-    except OSError as error:
-        raise UserError(
-            f"--init {path}: cannot be read ({error.strerror or error}){missing_owner_hint(path)}"
-        ) from None
-    if not source.shapes:
-        raise UserError(f"--init {path}: there are no tensors in it; give a state dict or safetensors")
-    return source
-
-
-def _download(name: str) -> Path:
-    """Download a model from the hub and return its directory; only old ones have no safetensors."""
-    failure = None
-    for stem, suffix in (("model", "safetensors"), ("pytorch_model", "bin")):
-        whole = [f"{stem}.{suffix}", f"{stem}.{suffix}.index.json"]  # not variants such as model.fp16.safetensors
-        try:
-            folder = fetch(name, ["config.json", f"{stem}-*-of-*.{suffix}", f"{stem}.{suffix}*"], option="--init")
-        except UserError as error:  # without the hub, the cache may still have the other format
-            failure = failure or error
-            continue
-        if any((folder / file).is_file() for file in whole):
-            return folder
-    raise failure or UserError(
-        f"--init {name}: it has neither model.safetensors nor pytorch_model.bin; download its weights and give the file"
-    )
-
-
-def _open_folder(path: Path, config: Mapping[str, Any]) -> Source:
-    checkpoint = None if (path / "config.json").is_file() else find_latest(path)
-    if checkpoint is not None:
-        return _open_checkpoint(checkpoint)
-    _check_config(path, config)
-    for name in ("model.safetensors", "pytorch_model.bin"):
-        if (path / name).is_file():
-            return _named(str(path), _open_file(path / name))
-        index = path / f"{name}.index.json"
-        if index.is_file():
-            return _named(str(path), _open_parts(path, index))
-    raise UserError(
-        f"--init {path}: no model.safetensors in it, nor an index of several; did save_pretrained write it?"
-    )
-
-
-def _named(where: str, source: Source) -> Source:
-    return replace(source, where=where)
-
-
-def _open_checkpoint(folder: Path) -> Source:
-    from pipeline.checkpointing import dcp as checkpoint
-
-    shapes = {
-        name.removeprefix("model."): shape
-        for name, shape in checkpoint.read_shapes(folder).items()
-        if name.startswith("model.")
-    }
-    weights = cache(lambda: checkpoint.read_weights(folder))
-    settings = checkpoint.read_values(folder).get("settings", {})
-    return Source(str(folder), shapes, lambda name: weights()[name], "checkpoint", settings)
-
-
-def _open_parts(path: Path, index: Path) -> Source:
-    files = set(_json(index).get("weight_map", {}).values())
-    parts = [_open_file(path / str(name)) for name in sorted(files)]
-    part_of = {name: part for part in parts for name in part.shapes}
-    shapes = {name: part.shapes[name] for name, part in part_of.items()}
-    return Source(str(path), shapes, lambda name: part_of[name].read(name))
-
-
-def _check_config(path: Path, config: Mapping[str, Any]) -> None:
-    if not (path / "config.json").is_file():
-        raise UserError(f"--init {path}: no config.json in it; give a folder that save_pretrained wrote, or a file")
-    theirs = _json(path / "config.json")
-    for name, value in config.items():
-        if name in theirs and theirs[name] != value:
-            raise UserError(
-                f"--init {path}: its config.json has {name} {theirs[name]}, this model {value}; "
-                "choose the --model, or give the --bert-config, that it was made with"
-            )
-
-
-def _json(path: Path) -> dict[str, Any]:
-    try:
-        values = parse_json(path.read_bytes())
-    except ValueError as error:
-        raise UserError(f"--init {path}: is {error}") from None
-    if not isinstance(values, dict):
-        raise UserError(f"--init {path}: holds no JSON object")
-    return values
-
-
-def _open_file(path: Path) -> Source:
-    """Open a file by its magic bytes; the suffix only chooses the error for anything else."""
-    from pipeline.models.mxnet.params import FILE
-
-    with path.open("rb") as file:
-        start = file.read(16)
-    if start == FILE.to_bytes(16, "little"):
-        return _open_params(path)
-    if start[8:9] == b"{":  # a JSON header after its length
-        return _open_safetensors(path)
-    if start.startswith((b"PK", b"\x80")):  # a zip archive, or the pickle of early versions of torch
-        return _open_state_dict(path)
-    return {".safetensors": _open_safetensors, ".params": _open_params}.get(path.suffix, _open_state_dict)(path)
-
-
-def _open_params(path: Path) -> Source:
-    from pipeline.models.mxnet.params import from_bytes, from_mxnet_name
-
-    try:
-        tensors = {from_mxnet_name(name): tensor for name, tensor in from_bytes(path.read_bytes()).items()}
-    except ValueError as error:
-        raise UserError(f"--init {path}: cannot be read as MXNet's .params: {error}") from None
-    return Source(str(path), {name: tensor.shape for name, tensor in tensors.items()}, tensors.__getitem__, "mxnet")
-
-
-def _open_safetensors(path: Path) -> Source:
-    from safetensors import SafetensorError, safe_open
-
-    try:
-        file: Any = safe_open(path, framework="pt")
-    except SafetensorError as error:
-        raise UserError(f"--init {path}: is no safetensors file, or damaged ({error})") from None
-    shapes = {name: torch.Size(file.get_slice(name).get_shape()) for name in file.keys()}  # noqa: SIM118
-    return Source(str(path), shapes, file.get_tensor, "safetensors", file.metadata() or {})
-
-
-def _open_state_dict(path: Path) -> Source:
-    try:
-        with path.open("rb") as file:  # given a path, torch.load goes by the suffix
-            loaded: Any = torch.load(file, map_location="cpu", weights_only=True)
-    except OSError:
-        raise
-    except Exception as error:  # unpickling arbitrary bytes can raise anything
-        why = str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
-        raise UserError(
-            f"--init {path}: is no state dict that can be read without running code ({why[:160]}); save "
-            "model.state_dict(), or safetensors"
-        ) from None
-    for wrapper in WRAPPERS * 2:  # nested in either order
-        if isinstance(loaded, Mapping) and isinstance(loaded.get(wrapper), Mapping):
-            loaded = loaded[wrapper]
-    items = loaded.items() if isinstance(loaded, Mapping) else ()
-    tensors = {}
-    for name, value in items:
-        if isinstance(value, Tensor) or str(name).endswith(EXTRA_STATE):
-            with suppress(TypeError):  # the module then keeps its own
-                tensors[str(name)] = packed(value)
-    return Source(str(path), {name: tensor.shape for name, tensor in tensors.items()}, tensors.__getitem__)
+    return dcp.weight_reader(folder)
 
 
 # --- matching
@@ -405,4 +234,15 @@ def load_initial_weights(
                 tensor.copy_(source.read(found[name]))
     if stage is not None:
         stage.restore({name: source.read(found[name]) for name in homes if name in found})
+        _note_origins(stage, live, source, matched.found)
     return line
+
+
+def _note_origins(stage: Stage, live: Mapping[str, Tensor], source: Source, found: Mapping[str, str]) -> None:
+    """Record where the frozen parameters that were just loaded come from."""
+    frozen = {name for name, _, parameter in parameter_refs(stage.modules) if not parameter.requires_grad}
+    for name in frozen | {tie.owner_name for tie in stage.ties if tie.frozen} if source.address else ():
+        if name in found and type(value := live.get(f"model.{name}")) is Tensor:
+            bits, shapes = checksum({VALUE: value}), {VALUE: list(value.shape)}
+            origin = Origin(source.address, {VALUE: found[name]}, dtype_name(value.dtype), None, bits, shapes)
+            stage.origins.loaded[name] = Loaded(origin, bits)

@@ -8,10 +8,10 @@ time. Buffers and other tensors are copies, and attributes, closures and gradien
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from functools import cache
+from functools import partial
 from threading import RLock
 from typing import Any
 
@@ -23,7 +23,9 @@ from torch.overrides import TorchFunctionMode
 from typing_extensions import override
 
 from pipeline.errors import UserError
+from pipeline.models import stand_ins
 from pipeline.models.global_rng import kept_generators
+from pipeline.models.quantised import Attached, attached_tensors
 from pipeline.models.snapshot import Reachable, Snapshot
 from pipeline.models.tensor_access import (
     FIRST_ARGUMENT_ONLY,
@@ -38,7 +40,6 @@ from pipeline.models.tensor_access import (
 
 LARGE_BUFFER = 1 << 20  # bytes from which a buffer is treated as a weight
 COPY_BUDGET = 1 << 30  # bytes of copies of tensors outside the model, such as a teacher's; the smallest are copied
-POOL, STD = 65521, 0.02  # the random values that stand-in weights repeat; a prime number of them
 _ONE_AT_A_TIME = RLock()  # workers that are threads share the loss function and what it refers to
 
 
@@ -73,7 +74,7 @@ class Probe(TorchFunctionMode):
             probe.load(layer.parameters())      these have values until `unload`
             with probe: ...                     any other weight is loaded when a torch function reads it
 
-    Weights on the meta device get random stand-in values.
+    Weights on the meta device get stand-ins (`stand_ins.py`). A weight's attached tensors are loaded with it.
 
     Attributes:
         reachable, snapshot: the Python state, as it was before.
@@ -86,6 +87,9 @@ class Probe(TorchFunctionMode):
         self.written: set[int] = set()
         self._originals: dict[int, _Original] = {}
         self._loaded: set[int] = set()
+        self._attached: dict[int, list[tuple[Attached, Tensor]]] = {}  # by the id of their parameter
+        self._large: dict[int, str] = {}  # the matrices that can be sketched
+        self._sketched: dict[int, str] = {}
 
     @contextmanager
     def open(self) -> Iterator[Probe]:
@@ -105,7 +109,14 @@ class Probe(TorchFunctionMode):
     def _take_stock(self) -> dict[int, _Original]:
         members = {id(each) for each in (*self.model.parameters(), *self.model.buffers())}
         found, budget = {}, COPY_BUDGET
-        tensors = [each for each in self.reachable.tensors.values() if not is_lazy(each[1]) and each[1].is_leaf]
+        self._large, self._attached, attached = stand_ins.large_matrices(self.model), {}, {}
+        for each in attached_tensors(self.model):
+            self._attached.setdefault(id(each.parameter), []).append((each, each.tensor))
+            attached[id(each.tensor)] = each.key, each.tensor
+        members |= attached.keys()
+        tensors = [
+            each for each in (attached | self.reachable.tensors).values() if not is_lazy(each[1]) and each[1].is_leaf
+        ]
         for name, tensor in sorted(tensors, key=lambda each: each[1].numel()):
             is_member, value = id(tensor) in members, tensor.data
             device = self.device if is_member or tensor.is_cuda else tensor.device
@@ -114,6 +125,7 @@ class Probe(TorchFunctionMode):
             budget -= value.nbytes if is_plain and not is_member else 0
             is_copied = is_plain and (is_member or budget >= 0 or device != tensor.device)
             is_weight = is_plain and is_member and (isinstance(tensor, nn.Parameter) or value.nbytes >= LARGE_BUFFER)
+            is_weight |= is_plain and id(tensor) in attached and tensor.dim() > 0
             found[id(tensor)] = _Original(
                 name, tensor, value if is_copied else None, device, is_weight, tensor.requires_grad, tensor.grad,
                 [dict(each) for each in hook_tables(tensor)], version=tensor._version if is_plain else -1,
@@ -143,17 +155,41 @@ class Probe(TorchFunctionMode):
                         self.written.add(key)
 
     def load(self, tensors: Iterable[Tensor]) -> None:
-        """Give these weights a copy of their values."""
+        """Give these weights a copy of their values; those that are being sketched get it only when they are read."""
+        self._load(each for each in tensors if id(each) not in self._sketched)
+
+    def _load(self, tensors: Iterable[Tensor]) -> None:
         with _plainly():
-            for key in map(id, tensors):
-                original = self._originals.get(key)
-                if original is not None and original.is_weight and key not in self._loaded:
-                    assert original.value is not None
-                    self._loaded.add(key)
-                    if original.value.is_meta:
-                        _put(original, _stand_in(original, self.device))
-                    else:
-                        _put(original, original.value.to(self.device, copy=True))
+            for tensor in tensors:
+                if id(tensor) not in self._loaded:
+                    attached = self._attached.get(id(tensor), [])
+                    self._fill(tensor, partial(stand_ins.stand_in, quantised=bool(attached)))
+                    for place, each in attached:
+                        self._fill(each, stand_ins.stand_in_scales, tensor.data if place.is_alias else None)
+
+    def _fill(self, tensor: Tensor, stand_in: Callable[..., Tensor], value: Tensor | None = None) -> None:
+        original = self._originals.get(id(tensor))
+        if original is not None and original.is_weight and id(tensor) not in self._loaded:
+            assert original.value is not None
+            self._loaded.add(id(tensor))
+            if value is None and original.value.is_meta:
+                value = stand_in(original.name, original.value, self.device)
+            _put(original, original.value.to(self.device, copy=True) if value is None else value)
+
+    @property
+    def can_sketch(self) -> bool:
+        """Whether the model has large matrices without values."""
+        return bool(self._large)
+
+    @contextmanager
+    def sketching(self) -> Iterator[None]:
+        """Context in which linear layers and embeddings use sketches of those matrices, at little cost."""
+        self._sketched = self._large
+        try:
+            with stand_ins.sketching_quantised_layers(self._large):
+                yield
+        finally:
+            self._sketched = {}
 
     def unload(self) -> None:
         """Free the loaded weights and their gradients; what was written to them is lost."""
@@ -175,10 +211,13 @@ class Probe(TorchFunctionMode):
         kwargs, name = kwargs or {}, function_name(function)
         if name in METADATA or name in GRAD_FLAGS:
             return function(*args, **kwargs)
+        if self._sketched and stand_ins.is_sketched(function, self._sketched, args):
+            self.load(tensors_in((args, kwargs)))
+            return stand_ins.sketch(function, self._sketched[id(args[1])], *args, **kwargs)
         read = args[:1] if name in FIRST_ARGUMENT_ONLY else (args, kwargs)
         needed = [each for each in tensors_in(read) if id(each) in self._originals]
         if needed:
-            self.load(needed)
+            self._load(needed)
         result = function(*args, **kwargs)
         if name == "data" and needed and result is not None:
             self._originals[id(needed[0])].aliases.append(result)
@@ -240,21 +279,6 @@ def _was_written(original: _Original) -> bool:
 
 def _same(one: Tensor, other: Tensor) -> bool:
     return one.shape == other.shape and bool(((one == other) | ((one != one) & (other != other))).all())
-
-
-def _stand_in(original: _Original, device: torch.device) -> Tensor:
-    """Return random values for a weight that has none, the same every time, and different for each name."""
-    like = original.tensor
-    if not like.is_floating_point():
-        return torch.zeros(like.shape, dtype=like.dtype, device=device)
-    pool = _pool().roll(sum(original.name.encode()) * 64 + len(original.name)).to(device, like.dtype)
-    values = pool.repeat(-(-like.numel() // POOL))[: like.numel()].view(like.shape)
-    return values if like.dim() > 1 else values + 1  # the scale of a norm must not vanish
-
-
-@cache
-def _pool() -> Tensor:
-    return torch.randn(POOL, generator=torch.Generator().manual_seed(0), device="cpu") * STD
 
 
 @contextmanager

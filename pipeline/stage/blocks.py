@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from pipeline.models.quantised import prepare_for_training
 from pipeline.stage.batchnorm import DeferredBatchNorm, defer_batch_norm, stop_deferring
 
 MAX_VARIANTS = 128  # per compiled block class: shapes x train or eval x batch sizes
@@ -55,6 +56,7 @@ class BlockModule:
 
 def prepare(module: nn.Module, options: StageOptions, undo: ExitStack) -> None:
     """Give a block the configured norm layers and memory format, and dense gradients; `undo` reverts its modules."""
+    prepare_for_training(module)
     if options.deferred_batchnorm:
         defer_batch_norm(module)
     if options.channels_last:

@@ -13,6 +13,7 @@ from pipeline.errors import UserError
 from pipeline.models.criterion import Criterion
 from pipeline.models.layered import LayeredModel, build_selected, tie
 from pipeline.models.module_copies import private_copy
+from pipeline.models.quantised import move_attached
 from pipeline.models.replay.blocks import instance_of
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.shared import SharedParameter, check_shared_norms, shared_parameters, with_all_ties
@@ -115,7 +116,8 @@ def make_stage(
 
 def _placed(model: LayeredModel, index: int, module: nn.Module, device: torch.device) -> BlockModule:
     block = model.blocks[index]
-    return BlockModule(index, block.prefix, module.to(device), block.sequential)
+    move_attached(module.to(device))
+    return BlockModule(index, block.prefix, module, block.sequential)
 
 
 def _build(model: LayeredModel, held: Sequence[int], shared: Sequence[SharedParameter], seed: int) -> list[nn.Module]:

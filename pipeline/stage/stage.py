@@ -26,6 +26,8 @@ from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs, is_differentiable, pack, to_outputs, unpack, writable
 from pipeline.models.forward_code import may_be_sparse, may_recompute, may_unfreeze
+from pipeline.models.origins import Origins
+from pipeline.models.quantised import is_packed
 from pipeline.models.replay.blocks import fused, instance_of, layers_of
 from pipeline.models.replay.intercept import UnitSeeds
 from pipeline.models.replay.outputs import active_recorder
@@ -97,6 +99,7 @@ class Stage:
         instance = instance_of(module for _, module in self.modules)
         self._instance, outer = instance, {} if instance is None else instance.outer_state()
         self._outer_homes = {name: Home(*home) for name, home in outer.items()}
+        self.origins = Origins({} if instance is None else instance.loaded)
         self._undo = ExitStack()
         if instance is not None and instance.recipe.in_place:
             instance.recipe.cleanup.callback(self.close)
@@ -108,7 +111,7 @@ class Stage:
         fixed = {tie.owner_name for tie in ties if tie.frozen}  # their copies on other workers are never refreshed
         layers = [layer for each in self.modules for layer in layers_of(*each) if may_unfreeze(layer[1])]
         anywhere = getattr(instance, "may_unfreeze", False) or getattr(optimizer, "may_unfreeze", False)
-        thawing = parameter_refs(self.modules if anywhere else layers)
+        thawing = (each for each in parameter_refs(self.modules if anywhere else layers) if not is_packed(*each[1]))
         unfreezable = {name for name, _, _ in thawing if (owners or {}).get(name, name) not in fixed}
         self.weights = Weights(
             self.modules, exclude=frozenset(borrowed or {}), owners=owners or {}, unfreezable=unfreezable

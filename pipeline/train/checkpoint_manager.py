@@ -35,6 +35,7 @@ from pipeline.core.startup import startup_phase
 from pipeline.data.epochs import DataPosition
 from pipeline.errors import UserError, attempt
 from pipeline.models.layered import owner_of
+from pipeline.models.origins import BASE
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.protocol import Replicas
 from pipeline.replicas.static import StaticReplicas
@@ -93,6 +94,11 @@ def _find(
         stored = dcp.read_values(resume.folder).get("fingerprint")
         check_resumed_data(stored, fingerprint, folder=resume.folder, run=run_of(Path(resume.folder)))
     return replace(resume, damaged=damaged).to_values()
+
+
+def _is_left_out(name: str, loaded: Mapping[str, torch.Tensor]) -> bool:
+    """Whether an origin among the `loaded` tensors stands for the tensor `name`."""
+    return name.startswith("model.") and BASE + name.removeprefix("model.") in loaded
 
 
 class CheckpointManager:
@@ -220,7 +226,8 @@ class CheckpointManager:
         loaded = {name: torch.empty_like(target) for name, target in targets.items() if name in shapes}
         dcp.load(found, loaded)
         with self._guard:
-            tensors = {**self._stage.snapshot(states.tensors()), **loaded}
+            others = {name: each for name, each in states.tensors().items() if not _is_left_out(name, loaded)}
+            tensors = {**self._stage.snapshot(others), **loaded}
             states.copy_from(tensors, dcp.read_values(found).get("states", {}))
         return True
 

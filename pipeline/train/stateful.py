@@ -3,6 +3,7 @@
     name           tensors                         values          scope
     weights        model.<name in the state dict>                  shared
                    unset.<buffer that is None>
+                   base.<frozen weight that --init has>
     optimizer      optim.<parameter>.<key>                         per replica
     updates                                        made, skipped   per replica
     loss scale                                     scale ...       shared; float16 only
@@ -27,7 +28,10 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
+from pipeline.checkpointing import base_weights
 from pipeline.core.log import get_logger
+from pipeline.models.origins import BASE, Origin
+from pipeline.models.quantised import put_scales, scale_names
 from pipeline.replicas.flat_params import StageVector
 from pipeline.stage.executor import Executor
 from pipeline.stage.lagged_norm import LaggedNorm
@@ -169,7 +173,9 @@ def kind_of(name: str) -> str:
     ('model', 'optim.exp_avg', 'sync.sums')
     """
     family = name.partition(".")[0]
-    return "model" if name.startswith(("model.", UNSET)) else f"{family}.{name.rpartition('.')[2].partition('-')[0]}"
+    return (
+        "model" if name.startswith(("model.", UNSET, BASE)) else f"{family}.{name.rpartition('.')[2].partition('-')[0]}"
+    )
 
 
 class WeightsState:
@@ -183,7 +189,8 @@ class WeightsState:
     def tensors(self) -> dict[str, Tensor]:
         """Return the state; raises `UserError` if a module's extra state cannot be stored."""
         unset = [name for name, home in self._stage.homes().items() if home.is_unset]
-        return self._stage.model_state(strict=True) | {_unset(name): torch.zeros(1, device="cpu") for name in unset}
+        state = base_weights.by_reference(self._stage, self._stage.model_state(strict=True))
+        return state | {_unset(name): torch.zeros(1, device="cpu") for name in unset}
 
     def _changeable(self) -> dict[str, Home]:
         return {
@@ -204,6 +211,8 @@ class WeightsState:
         """
         self._stage.make_writable()
         self._stage.follow_shapes(shapes)
+        left_out = {f"model.{name.removeprefix(BASE)}" for name in shapes if name.startswith(BASE)} - shapes.keys()
+        shapes = {**shapes, **dict.fromkeys(left_out, torch.Size())}
         borrowed = {name: tensor for name, tensor in self._stage.borrowed_state().items() if name in shapes}
         targets = {name: tensor.data for name, tensor in (self._stage.model_state() | borrowed).items()}
         names = [(f"model.{name}", id(parameter)) for name, _, parameter in parameter_refs(self._stage.modules)]
@@ -218,10 +227,22 @@ class WeightsState:
                 targets.pop(name, None)
             if stored is not None:
                 targets[stored] = torch.empty(0, device="meta")
+        for weight in base_weights.quantised_weights(self._stage):  # whose scales are replaced, not filled
+            scales = scale_names(f"model.{weight}", shapes).values()
+            targets |= dict.fromkeys(scales, torch.empty(0, device="meta"))
+        for name in left_out & targets.keys():
+            for each in (name, *scale_names(name, targets).values()):
+                del targets[each]
+            targets[BASE + name.removeprefix("model.")] = torch.empty(0, device="meta")
         return targets
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        """Load the buffers and the extra state; all else was loaded in place."""
+        """Load the buffers, the extra state, the scales and the weights that were left out; the rest is in place."""
+        origins = {name.removeprefix(BASE): each for name, each in tensors.items() if name.startswith(BASE)}
+        if origins:
+            base_weights.restore(self._stage, {name: Origin.from_tensor(each) for name, each in origins.items()})
+        for prefix, module in self._stage.modules:
+            put_scales(module, tensors, f"model.{prefix}")
         names = [name for name in self._changeable() if name in tensors or _unset(name) in tensors]
         self._stage.restore({name: tensors.get(name) for name in names})
 
@@ -433,7 +454,7 @@ class StageReplicaState:
         return self._tensors()
 
     def _tensors(self) -> dict[str, Tensor]:
-        return self._states.tensors() | self._stage.frozen_copies()
+        return self._states.tensors() | base_weights.by_reference(self._stage, self._stage.frozen_copies())
 
     def weights_replaced(self, microbatch: int) -> None:
         self._executor.share_tied_weight(microbatch)

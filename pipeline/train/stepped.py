@@ -179,6 +179,7 @@ class SteppedTrainer(Worker):
         self.progress.close()
         self.task = make_task()
         self.build()
+        self.stage.origins = before.origins
         self.stage.updates, self.stage.skipped_updates = before.updates, before.skipped_updates
         self.stage.scaler.scale, self.stage.scaler.good_steps = before.scaler.scale, before.scaler.good_steps
 

@@ -265,6 +265,7 @@ class Worker(ABC):
         self.log: TrainingLog | NullTrainingLog = self.make_log() if world.is_last_stage else NullTrainingLog()
         self.live_stats = LiveStats(self._busy_and_blocked_s, now=perf_counter)
         norms = [LaggedNormState(self.executor.lagged_norm)] if plan.clips_with_lag else []
+        self.stage.origins.init, self.stage.origins.self_contained = self.settings.init, self.settings.self_contained
         states = States([*_stage_states(self.stage), *norms, *self.lr_scheduler.stateful, *components.stateful])
         self._divergence = DivergenceCheck(self.stage)
         self.states, self.checkpoints = states, self.make_checkpoints(plan, states)

@@ -22,7 +22,15 @@ from tests.helpers import heturun_jobs
 
 pytestmark = pytest.mark.forkable
 
-EXAMPLES = ("finetune_gpt2", "finetune_lora", "finetune_t5", "finetune_images", "train_unet", "own_loop")
+EXAMPLES = (
+    "finetune_gpt2",
+    "finetune_lora",
+    "finetune_qlora",
+    "finetune_t5",
+    "finetune_images",
+    "train_unet",
+    "own_loop",
+)
 WORDS = ("the", "The", "cat", "dog", "saw", "chased", "a", "small", "bird", "today", "restore", ":", ".")
 
 
@@ -92,6 +100,14 @@ def test_gpt2_learns_and_transformers_confirms_the_export(tmp_path, text):
     save_tiny(tmp_path, tiny_gpt2())
     flags = ("--pretrained", "tiny", "--length", 8, "--learning-rate", 0.01, "--epochs", 2)
     assert assert_export_confirmed(run(tmp_path, "finetune_gpt2", "--text", text, *flags)) < 2.0  # from ln 16 = 2.77
+
+
+@thorough
+def test_qlora_learns_and_exports_the_adapter_alone(tmp_path, text):
+    save_tiny(tmp_path, tiny_gpt2())
+    flags = ("--pretrained", "tiny", "--length", 8, "--learning-rate", 0.02, "--epochs", 2)
+    assert validation_losses(run(tmp_path, "finetune_qlora", "--text", text, *flags))[-1] < 2.65  # from ln 16 = 2.77
+    assert len(load_file(tmp_path / "tuned-qlora" / "adapter_model.safetensors")) == 16
 
 
 @thorough

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -17,6 +17,9 @@ from pipeline.core.startup import report_progress
 from pipeline.models.boundary import Tensors
 from pipeline.models.forward_code import may_unfreeze_others
 from pipeline.models.modes import enter_training_mode, saved_modes
+from pipeline.models.origins import Loaded, finish_loading
+from pipeline.models.quantised import VALUE, free_scales
+from pipeline.models.replay.adapters import Adapter, adapters_of
 from pipeline.models.replay.batch import BatchFormat, Loss
 from pipeline.models.replay.chunked_head import ChunkedHead
 from pipeline.models.replay.intercept import Compute, Unit, UnitSeeds
@@ -69,7 +72,7 @@ class Recipe:
     @contextmanager
     def instance(self, seed: int = 0) -> Iterator[None]:
         """Context in which the blocks that are built belong to one module tree, and get their stored weights."""
-        token = self._instance.set(Instance(self, self.module()))
+        token = self._instance.set(Instance(self, self.module(), seed=seed))
         try:
             yield
         finally:
@@ -118,8 +121,12 @@ class Recipe:
                 for index in range(len(self.plan.starts)):
                     block = ReplayBlock(instance, index)
                     probe.unload()
-                    probe.load((*block.parameters(), *block.buffers()))
-                    yield block
+                    with ExitStack() as stack:
+                        if index in self.plan.repeats and probe.can_sketch:  # only its outputs are needed
+                            stack.enter_context(probe.sketching())
+                            stack.enter_context(probe)
+                        probe.load((*block.parameters(), *block.buffers()))
+                        yield block
                     report_progress()
 
             with closing(blocks()) as found:
@@ -127,11 +134,16 @@ class Recipe:
 
 
 class Instance(ModuleTree):
-    """A module tree on which blocks are built: those of one worker, or all of them."""
+    """A module tree on which blocks are built: those of one worker, or all of them.
 
-    def __init__(self, recipe: Recipe, model: nn.Module, device: torch.device | None = None) -> None:
+    Attributes:
+        loaded: the origins of the frozen parameters that were read, by each of their names.
+    """
+
+    def __init__(self, recipe: Recipe, model: nn.Module, device: torch.device | None = None, *, seed: int = 0) -> None:
         super().__init__(model, recipe.plan)
-        self.recipe, self.device = recipe, device
+        self.recipe, self.device, self._seed = recipe, device, seed
+        self.loaded: dict[str, Loaded] = {}
         self.before_forward: Callable[[], object] = lambda: None
         self._built: set[int] = set()
         self._restore_modes: Callable[[], None] | None = None  # set in evaluation mode
@@ -139,13 +151,33 @@ class Instance(ModuleTree):
     def read_weights(self, block: int) -> None:
         """Give the parameters of a block their stored values, unless another block has them already."""
         new = self.identities([block]) - self.identities(self._built) if self.recipe.stored else set()
-        for name, read in self.recipe.stored.items():
-            home = self.homes.get(name)
-            if home is not None and not home.is_buffer and home.identity in new:
-                new.remove(home.identity)
-                give_value(home.tensor, read().to(home.tensor.dtype, copy=True))
+        self._read(new)
+        missing = {key for key in new if isinstance(key, int)}
+        for adapter in self._adapters if missing else ():
+            empty = {id(each) for each in adapter.parameters.values() if each.is_meta} & missing
+            if empty:
+                self._read({id(each) for each in adapter.layer.parameters() if each.is_meta})  # if in another block
+                adapter.initialise(empty, self._seed)
         self._built.add(block)
         report_progress()
+
+    def _read(self, parameters: Collection[int | str]) -> None:
+        """Read those of the parameters with these ids that are stored; a quantised one is quantised at once."""
+        done: dict[int | str, Loaded] = {}
+        for name, (origin, read) in self.recipe.stored.items() if parameters else ():
+            home = self.homes.get(name)
+            if home is None or home.is_buffer or home.identity not in parameters:
+                continue
+            if home.identity not in done:
+                entries, found = origin.fetch(read, self.recipe.conditions.device)
+                give_value(home.tensor, entries[VALUE])
+                done[home.identity] = finish_loading(self.model.get_submodule(name.rpartition(".")[0]), entries, found)
+            if origin.source and not home.tensor.requires_grad:
+                self.loaded[name] = done[home.identity]
+
+    @cached_property
+    def _adapters(self) -> list[Adapter]:
+        return list(adapters_of(self.model))
 
     def place(self, device: torch.device, stages: Sequence[int]) -> None:
         """Release the state of the blocks that were not built, and move what every stage uses to `device`.
@@ -164,6 +196,7 @@ class Instance(ModuleTree):
                 if home is not None and home.tensor is not None and home.identity not in done:
                     done.add(home.identity)
                     release(home.tensor, f"{name} is on stage {stages[block]}", device)
+        free_scales(self.model)
         own = tuple(f"{path}." for block in self._built for path in self.plan.contents[block].units)
         counters = {name: tensor for name, tensor in held_tensors(self.model) if name in self.plan.counters}
         used = {id(tensor) for name, tensor in counters.items() if name.startswith(own)}

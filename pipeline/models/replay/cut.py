@@ -21,6 +21,7 @@ from pipeline.models.boundary import Tensors
 from pipeline.models.global_rng import kept_generators, seeded
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.modes import enter_training_mode, saved_modes
+from pipeline.models.quantised import prepare_for_training
 from pipeline.models.replay.batch import BatchFormat, Loss, default_loss, loss_and_metrics
 from pipeline.models.replay.blocks import Recipe
 from pipeline.models.replay.check import check_copy_is_private, check_cut
@@ -139,6 +140,7 @@ def cut(
     if stored is None and (on_meta := first_on_meta(model)) is not None:
         raise UserError(f"{on_meta} is on the meta device; give init=, a hub name, a directory or a safetensors file")
     batches, loss = example if isinstance(example, BatchFormat) else BatchFormat(example), loss or default_loss
+    prepare_for_training(model)
     if options.split:
         check_is_cuttable(model)
     else:

@@ -7,7 +7,7 @@ model's own code. Parameters stay on the meta device until their block is built;
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -17,10 +17,12 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from pipeline.errors import UserError
 from pipeline.models.global_rng import seeded
+from pipeline.models.origins import StoredTensor
+from pipeline.models.replay.adapters import adapters_of
 from pipeline.models.replay.released import give_value
 from pipeline.models.replay.units import copy_modules, held_tensors
 
-Stored = Mapping[str, Callable[[], Tensor]]  # name in the model -> reads that tensor from a file
+Stored = Mapping[str, StoredTensor]  # by name in the model
 
 
 def first_on_meta(model: nn.Module) -> str | None:
@@ -29,14 +31,17 @@ def first_on_meta(model: nn.Module) -> str | None:
 
 
 def fill_buffers(model: nn.Module, stored: Stored) -> None:
-    """Give all tensors but the stored parameters their values, in place.
+    """Give all tensors but the stored parameters and peft's adapters their values, in place.
 
     Raises:
         UserError: a tensor is on the meta device, is not stored, and cannot be rebuilt.
     """
     tensors = list(held_tensors(model))
     done = {id(tensor) for name, tensor in tensors if name in stored}
-    values = [(each, stored[name]()) for name, each in tensors if name in stored and not isinstance(each, nn.Parameter)]
+    done |= {id(each) for adapter in adapters_of(model) for each in adapter.parameters.values()}
+    values = [
+        (each, stored[name].value()) for name, each in tensors if name in stored and not isinstance(each, nn.Parameter)
+    ]
     rebuilt: dict[str, Tensor] | None = None
     for name, tensor in tensors:
         if tensor.is_meta and id(tensor) not in done:

@@ -100,6 +100,19 @@ def give_value(tensor: Tensor, value: Tensor) -> None:
     set_value(tensor, value)
 
 
+def parameter_like(parameter: Tensor, value: Tensor) -> nn.Parameter:
+    """Return `value` as a parameter with the class and the attributes of another, which may be released."""
+    attributes = {key: each for key, each in vars(parameter).items() if key not in ("_location", "_stage_device")}
+    kind = attributes.pop("_own_class", type(parameter))
+    if issubclass(kind, nn.Parameter) and type(value) is Tensor:
+        twin: Any = Tensor._make_subclass(kind, value, parameter.requires_grad)
+        vars(twin).update(attributes)
+        return twin  # type: ignore[no-any-return]
+    twin = nn.Parameter(value, parameter.requires_grad)  # a wrapper subclass, whose attributes are its value
+    vars(twin).update(attributes | vars(twin) if type(twin) is kind else {})
+    return twin  # type: ignore[no-any-return]
+
+
 def _call(function: Any, name: str, args: Any, kwargs: Any) -> Any:
     tensors = tensors_in((kwargs.get("out"), args, kwargs))
     source, first = next(each for each in tensors if isinstance(each, Released)), tensors[0]

@@ -92,6 +92,7 @@ class Trial:
                 stack.enter_context(torch.autocast(device.type, dtype=autocast, cache_enabled=False))
             if not self.conditions.keeps:
                 stack.enter_context(saved_tensors_hooks(lambda tensor: None, _refuse_backward))
+                stack.enter_context(self.probe.sketching())
             if device.type == "cuda":
                 stack.enter_context(self.redirect)
             stack.enter_context(self.probe)

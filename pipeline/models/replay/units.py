@@ -11,6 +11,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from pipeline.errors import UserError
+from pipeline.models.quantised import attached_tensors
+from pipeline.models.replay.released import parameter_like
 from pipeline.models.tensor_access import views_of_others
 
 _LISTS = (nn.ModuleList, nn.Sequential, nn.ModuleDict)
@@ -120,13 +122,12 @@ def held_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
 
 
 def alias(tensor: Tensor) -> Tensor:
-    """Return a new parameter over a parameter's memory, or a copy of any other tensor, which a forward may change."""
+    """Return a parameter of the same class over its memory; or a copy of another tensor, which a forward may change."""
     if not isinstance(tensor, nn.Parameter):
         return tensor.detach().clone()
     if tensor.is_meta:  # it may be released
-        return nn.Parameter(torch.empty(tensor.shape, dtype=tensor.dtype, device="meta"), tensor.requires_grad)
-    twin = nn.Parameter(tensor.data, tensor.requires_grad)
-    vars(twin).update(vars(tensor))
+        return parameter_like(tensor, torch.empty(tensor.shape, dtype=tensor.dtype, device="meta"))
+    twin = parameter_like(tensor, tensor.data)
     for hook in (tensor._backward_hooks or {}).values():
         twin.register_hook(hook)  # type: ignore[no-untyped-call]
     for hook in (tensor._post_accumulate_grad_hooks or {}).values():
@@ -149,8 +150,13 @@ def copy_modules(module: nn.Module, replace: Callable[[Tensor], Tensor] = alias)
                 memo[id(value)] = replace(value)
         if "config" in vars(part):
             memo.setdefault(id(part.config), part.config)
+    attached = attached_tensors(module)
+    memo = {id(each.tensor): each.tensor.detach() for each in attached} | memo
     try:
-        return copy.deepcopy(module, memo)
+        result = copy.deepcopy(module, memo)
+        for twin in {id(each.parameter): memo[id(each.parameter)] for each in attached}.values():
+            vars(twin).update(copy.deepcopy(dict(vars(twin)), memo))  # such as `quant_state`, which moves in place
+        return result
     except (TypeError, RuntimeError, copy.Error) as error:
         raise UserError(
             f"{type(module).__name__} cannot be copied ({str(error).splitlines()[0]:.100}); {COPY_REMEDY}"

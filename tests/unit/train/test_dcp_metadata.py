@@ -173,7 +173,7 @@ def test_corrupt_checksum_is_blamed_on_the_manifest(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ('{"format": 3}', "checkpoint.json is of format 3, and this version knows those up to 2"),
+        ('{"format": 4}', "checkpoint.json is of format 4, and this version knows those up to 3"),
         ("[" * 100_000, "checkpoint.json is damaged"),
         ("[]", "checkpoint.json is damaged"),
         ('{"format": 1, "step": 2, "values": {}, "files": []}', "checkpoint.json is damaged"),

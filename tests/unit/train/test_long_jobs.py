@@ -189,8 +189,8 @@ def test_a_read_error_or_a_newer_format_is_no_damage(monkeypatch):
 
     monkeypatch.setattr(selection, "file_checksum", stale)
     assert selection.find_damage(Path("ck/step-00000008")) is None
-    Path("ck/step-00000008/checkpoint.json").write_text('{"format": 3}')
-    with pytest.raises(UserError, match="is of format 3"):
+    Path("ck/step-00000008/checkpoint.json").write_text('{"format": 4}')
+    with pytest.raises(UserError, match="is of format 4"):
         fit(checkpoint="ck", resume="")
     assert steps() == [4, 8]
 

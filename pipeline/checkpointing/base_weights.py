@@ -1,0 +1,106 @@
+"""Frozen weights by reference: in a stage's state, an `Origin` stands for a weight that --init still has.
+
+    model.layers.0.q.weight, and its scales      ─ by_reference ─►      base.layers.0.q.weight
+                                                 ◄── restore ───
+
+Checkpoints and joining replicas get the state in that form. The checksum is computed every time, since code may change
+a frozen weight through `.data`, as it does an EMA teacher's. Such a weight is stored like any other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+import torch
+from torch import Tensor, nn
+
+from pipeline.checkpointing.weight_files import Source, checkpoint_at, open_files
+from pipeline.errors import UserError, attempt
+from pipeline.models.origins import BASE, Origin, checksum, finish_loading
+from pipeline.models.quantised import VALUE, Entries, entry_name, quantised_layers, scales_of
+from pipeline.stage.stage import Stage
+
+
+class BaseReader:
+    """Reads the weights that origins stand for, from `init` if that is given, else from their own sources."""
+
+    def __init__(self, init: str | None = None) -> None:
+        self._init = None if init is None or checkpoint_at(init) is not None else init
+        self._opened: dict[str, Source | UserError] = {}
+
+    def open(self, origins: Iterable[Origin]) -> None:
+        """Open their sources now; an open file can be read even after it has been deleted or replaced."""
+        for where in {self._init or origin.source for origin in origins} - self._opened.keys():
+            self._opened[where] = attempt(lambda: open_files(where))  # noqa: B023
+
+    def read(self, name: str, origin: Origin, device: torch.device | str = "cpu") -> tuple[Entries, Origin]:
+        """Return the entries of the parameter `name`, and their origin in the source that was read.
+
+        Raises:
+            UserError: the source cannot be read, or has another value.
+        """
+        self.open([origin])
+        source = self._opened[self._init or origin.source]
+        if isinstance(source, UserError):
+            raise UserError(
+                f"the frozen weights are not stored, but read from {origin.source}, and that fails ({source}); put "
+                "them back, or name a copy of them with init="
+            )
+        if all(each in source.shapes for each in origin.names.values()):
+            entries, found = origin.fetch(source.read, device)
+            if found.checksum == origin.checksum:
+                return entries, replace(found, source=source.address)
+        raise UserError(
+            f"{source.where} has other weights than the run was trained on: the frozen {name} differs from what was "
+            f"read from {origin.source} then; give init= those weights, or start a new run"
+        )
+
+
+def quantised_weights(stage: Stage) -> dict[str, nn.Module]:
+    """Return the stage's quantised layers by the names of their weights."""
+    found = ((prefix, *each) for prefix, module in stage.modules for each in quantised_layers(module))
+    return {f"{prefix}{path}weight": layer for prefix, path, layer in found}
+
+
+def by_reference(stage: Stage, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return a stage's `tensors` ("model.NAME") with origins in place of the weights that are as they were read."""
+    state, loaded = dict(tensors), {} if stage.origins.self_contained else stage.origins.loaded
+    layers = quantised_weights(stage) if loaded else {}
+    for name, (origin, bits) in list(loaded.items()):
+        if bits is not None and f"model.{name}" in state:
+            entries = {VALUE: state[f"model.{name}"]} | scales_of(layers.get(name))
+            if checksum(entries) != bits:
+                loaded[name] = loaded[name]._replace(bits=None)  # not worth checking again
+                continue
+            for key in entries:
+                state.pop(f"model.{entry_name(name, key)}", None)
+            state[BASE + name] = origin.to_tensor()
+    return state
+
+
+@torch.no_grad()
+def restore(stage: Stage, origins: Mapping[str, Origin]) -> None:
+    """Give a stage's parameters the values that these origins stand for, reading only those that it does not hold.
+
+    Raises:
+        UserError: the run has other initial weights, or they cannot be read.
+    """
+    loaded, layers = stage.origins.loaded, quantised_weights(stage)
+    reader = BaseReader(stage.origins.init or next((each.origin.source for each in loaded.values()), None))
+    live = stage.model_state() | stage.borrowed_state()
+    for name, origin in origins.items():
+        own, layer, value = loaded.get(name), layers.get(name), live[f"model.{name}"]
+        present = {VALUE: value} | scales_of(layer)
+        if present.keys() != origin.shapes.keys() or list(value.shape) != origin.shapes[VALUE]:
+            raise UserError(
+                f"the frozen {name} was trained with another shape or quantisation than it has now; build the same "
+                "model, with the same BitsAndBytesConfig"
+            )
+        if own is not None and own.origin.is_same_value(origin):
+            if own.bits == checksum(present):
+                continue
+            origin = own.origin
+        entries, found = reader.read(name, origin, value.device)
+        value.data.copy_(entries[VALUE])
+        loaded[name] = finish_loading(layer, entries, found)  # in another dtype, its bits will not match

@@ -1,0 +1,210 @@
+"""Open files of weights, so that their tensors can be read one by one; `pretrained.py` lists the kinds."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from pipeline.checkpointing.directory import find_latest
+from pipeline.core.io.hf_hub import fetch, is_hub_model_id, missing_owner_hint
+from pipeline.core.io.safe_parse import parse_json
+from pipeline.errors import UserError
+from pipeline.stage.state_dict import EXTRA_STATE, packed
+
+WRAPPERS = ("state_dict", "model", "model_state_dict", "module", "net")  # keys of a state dict in a larger checkpoint
+
+
+@dataclass(frozen=True)
+class Source:
+    """A source of weights: tensors by name, each read on demand; `shapes` are known beforehand.
+
+    Attributes:
+        read: returns a tensor with memory of its own.
+        format: "safetensors", "torch", "mxnet" or "checkpoint".
+        metadata: the header's metadata of a safetensors file, or the stored settings of a checkpoint.
+    """
+
+    where: str
+    shapes: Mapping[str, torch.Size]
+    read: Callable[[str], Tensor]
+    format: str = "torch"
+    metadata: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def address(self) -> str:
+        """What opens it again later and in any working directory; "" for a checkpoint, which rotation removes."""
+        if self.format == "checkpoint":
+            return ""
+        return self.where if is_hub_model_id(self.where) else os.path.abspath(self.where)
+
+
+def checkpoint_at(path: str | Path) -> Path | None:
+    """Return the checkpoint that `path` names, if it names one rather than files of weights."""
+    return find_latest(path) if os.path.isdir(path) and not os.path.isfile(Path(path, "config.json")) else None
+
+
+def open_files(path: str | Path, config: Mapping[str, Any] | None = None) -> Source:
+    """Open a file, a directory or a model on the hub; its config.json, if any, must agree with `config`.
+
+    Raises:
+        UserError: it cannot be read, holds no tensors, or is of another configuration.
+    """
+    if is_hub_model_id(path):
+        return _named(str(path), open_files(_download(str(path)), config))
+    path = Path(path)
+    try:
+        source = _open_folder(path, config or {}) if path.is_dir() else _open_file(path)
+    except OSError as error:
+        raise UserError(
+            f"--init {path}: cannot be read ({error.strerror or error}){missing_owner_hint(path)}"
+        ) from None
+    if not source.shapes:
+        raise UserError(f"--init {path}: there are no tensors in it; give a state dict or safetensors")
+    return source
+
+
+def _download(name: str) -> Path:
+    """Download a model from the hub and return its directory; only old ones have no safetensors."""
+    failure = None
+    for stem, suffix in (("model", "safetensors"), ("pytorch_model", "bin")):
+        whole = [f"{stem}.{suffix}", f"{stem}.{suffix}.index.json"]  # not variants such as model.fp16.safetensors
+        try:
+            folder = fetch(name, ["config.json", f"{stem}-*-of-*.{suffix}", f"{stem}.{suffix}*"], option="--init")
+        except UserError as error:  # without the hub, the cache may still have the other format
+            failure = failure or error
+            continue
+        if any((folder / file).is_file() for file in whole):
+            return folder
+    raise failure or UserError(
+        f"--init {name}: it has neither model.safetensors nor pytorch_model.bin; download its weights and give the file"
+    )
+
+
+def _open_folder(path: Path, config: Mapping[str, Any]) -> Source:
+    _check_config(path, config)
+    for name in ("model.safetensors", "pytorch_model.bin"):
+        if (path / name).is_file():
+            return _named(str(path), _open_file(path / name))
+        index = path / f"{name}.index.json"
+        if index.is_file():
+            return _named(str(path), _open_parts(path, index))
+    raise UserError(
+        f"--init {path}: no model.safetensors in it, nor an index of several; did save_pretrained write it?"
+    )
+
+
+def _named(where: str, source: Source) -> Source:
+    return replace(source, where=where)
+
+
+def _open_parts(path: Path, index: Path) -> Source:
+    files = set(_json(index).get("weight_map", {}).values())
+    parts = [_open_file(path / str(name)) for name in sorted(files)]
+    part_of = {name: part for part in parts for name in part.shapes}
+    shapes = {name: part.shapes[name] for name, part in part_of.items()}
+    return Source(str(path), shapes, lambda name: part_of[name].read(name))
+
+
+def _check_config(path: Path, config: Mapping[str, Any]) -> None:
+    if not (path / "config.json").is_file():
+        raise UserError(f"--init {path}: no config.json in it; give a folder that save_pretrained wrote, or a file")
+    theirs = _json(path / "config.json")
+    for name, value in config.items():
+        if name in theirs and theirs[name] != value:
+            raise UserError(
+                f"--init {path}: its config.json has {name} {theirs[name]}, this model {value}; "
+                "choose the --model, or give the --bert-config, that it was made with"
+            )
+
+
+def _json(path: Path) -> dict[str, Any]:
+    try:
+        values = parse_json(path.read_bytes())
+    except ValueError as error:
+        raise UserError(f"--init {path}: is {error}") from None
+    if not isinstance(values, dict):
+        raise UserError(f"--init {path}: holds no JSON object")
+    return values
+
+
+def _open_file(path: Path) -> Source:
+    """Open a file by its magic bytes; the suffix only chooses the error for anything else."""
+    from pipeline.models.mxnet.params import FILE
+
+    with path.open("rb") as file:
+        start = file.read(16)
+    if start == FILE.to_bytes(16, "little"):
+        return _open_params(path)
+    if start[8:9] == b"{":  # a JSON header after its length
+        return _open_safetensors(path)
+    if start.startswith((b"PK", b"\x80")):  # a zip archive, or the pickle of early versions of torch
+        return _open_state_dict(path)
+    return {".safetensors": _open_safetensors, ".params": _open_params}.get(path.suffix, _open_state_dict)(path)
+
+
+def _open_params(path: Path) -> Source:
+    from pipeline.models.mxnet.params import from_bytes, from_mxnet_name
+
+    try:
+        tensors = {from_mxnet_name(name): tensor for name, tensor in from_bytes(path.read_bytes()).items()}
+    except ValueError as error:
+        raise UserError(f"--init {path}: cannot be read as MXNet's .params: {error}") from None
+    return _in_memory(path, tensors, "mxnet")
+
+
+def _in_memory(path: Path, tensors: Mapping[str, Tensor], kind: str) -> Source:
+    shapes = {name: tensor.shape for name, tensor in tensors.items()}
+    return Source(str(path), shapes, lambda name: tensors[name].detach().clone(), kind)
+
+
+def _open_safetensors(path: Path) -> Source:
+    from safetensors import SafetensorError, safe_open
+
+    try:
+        try:  # the pages of a mapped file would count as this process's memory for the whole run
+            file, is_mapped = safe_open(path, framework="pt", backend="pread"), False
+        except TypeError:  # before safetensors 0.8
+            file, is_mapped = safe_open(path, framework="pt"), True
+    except SafetensorError as error:
+        raise UserError(f"--init {path}: is no safetensors file, or damaged ({error})") from None
+    shapes = {name: torch.Size(file.get_slice(name).get_shape()) for name in file.keys()}  # noqa: SIM118
+
+    def read(name: str) -> Tensor:
+        try:
+            tensor: Tensor = file.get_tensor(name)
+        except (SafetensorError, OSError) as error:
+            raise UserError(f"--init {path}: {name} cannot be read ({error}); restore the file") from None
+        return tensor.clone() if is_mapped else tensor
+
+    return Source(str(path), shapes, read, "safetensors", file.metadata() or {})
+
+
+def _open_state_dict(path: Path) -> Source:
+    try:
+        with path.open("rb") as file:  # given a path, torch.load goes by the suffix
+            loaded: Any = torch.load(file, map_location="cpu", weights_only=True)
+    except OSError:
+        raise
+    except Exception as error:  # unpickling arbitrary bytes can raise anything
+        why = str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
+        raise UserError(
+            f"--init {path}: is no state dict that can be read without running code ({why[:160]}); save "
+            "model.state_dict(), or safetensors"
+        ) from None
+    for wrapper in WRAPPERS * 2:  # nested in either order
+        if isinstance(loaded, Mapping) and isinstance(loaded.get(wrapper), Mapping):
+            loaded = loaded[wrapper]
+    items = loaded.items() if isinstance(loaded, Mapping) else ()
+    tensors = {}
+    for name, value in items:
+        if isinstance(value, Tensor) or str(name).endswith(EXTRA_STATE):
+            with suppress(TypeError):  # the module then keeps its own
+                tensors[str(name)] = packed(value)
+    return _in_memory(path, tensors, "torch")

@@ -1,0 +1,126 @@
+"""Read a parameter from the weights that `init=` names, and record where it came from.
+
+A frozen parameter whose bits are still those that were read need not be stored or sent: its `Origin` stands for it.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from pipeline.core.startup import report_progress
+from pipeline.errors import UserError
+from pipeline.models.quantised import VALUE, Entries, Quantisation, scales_of, set_scales
+
+Read = Callable[[str], Tensor]  # name in the source -> a tensor that no model holds
+BASE = "base."  # in place of "model.", for the origin that stands for a parameter
+SLICE = 1 << 24  # bytes that are copied from a device at a time
+
+
+@dataclass(frozen=True)
+class Origin:
+    """Where a parameter's value comes from.
+
+    Attributes:
+        source: an absolute path or a name on the hub; "" if it is not expected to last, as a checkpoint is not.
+        names: key of `Entries` -> name in the source, which has scales if it is quantised already.
+        dtype: what the value is converted to, before any `quantisation`.
+        checksum: of what was read, after that conversion. Quantising may round differently on another device.
+        shapes: those of the resulting `Entries`.
+    """
+
+    source: str
+    names: Mapping[str, str]
+    dtype: str
+    quantisation: Quantisation | None = None
+    checksum: int | None = None
+    shapes: Mapping[str, list[int]] = field(default_factory=dict)
+
+    def fetch(self, read: Read, device: torch.device | str = "cpu") -> tuple[Entries, Origin]:
+        """Read the parameter, quantising it on `device`; return it, and this origin with its checksum and shapes."""
+        entries = {key: read(name) for key, name in self.names.items()}
+        entries[VALUE] = entries[VALUE].to(getattr(torch, self.dtype))
+        found = checksum(entries)
+        report_progress()
+        if self.quantisation is not None:
+            entries = self.quantisation.apply(entries[VALUE].to(device))
+        return entries, replace(self, checksum=found, shapes={key: list(each.shape) for key, each in entries.items()})
+
+    def is_same_value(self, other: Origin) -> bool:
+        """Whether both stand for the same value, wherever it is stored."""
+        return (self.checksum, self.dtype, self.quantisation) == (other.checksum, other.dtype, other.quantisation)
+
+    def to_tensor(self) -> Tensor:
+        """Return it as JSON in a tensor, which is stored and sent like any other."""
+        return torch.frombuffer(bytearray(json.dumps(asdict(self)).encode()), dtype=torch.uint8)
+
+    @classmethod
+    def from_tensor(cls, tensor: Tensor) -> Origin:
+        """Invert `to_tensor`; raises `UserError` for anything else."""
+        try:
+            values = json.loads(bytes(tensor.tolist()))
+            return cls(**values | {"quantisation": values["quantisation"] and Quantisation(*values["quantisation"])})
+        except (ValueError, TypeError, KeyError) as error:
+            raise UserError(f"the record of a frozen weight is damaged ({error}); give an intact checkpoint") from None
+
+
+class Loaded(NamedTuple):
+    """A parameter's origin, and the checksum that its `Entries` had in the model just after they were read."""
+
+    origin: Origin
+    bits: int | None
+
+
+@dataclass
+class Origins:
+    """What a stage knows of the origins of its frozen parameters.
+
+    Attributes:
+        loaded: by each of a parameter's names.
+        init: the run's --init, if the stage has not read that while it was built.
+        self_contained: whether no origin is to stand for a parameter.
+    """
+
+    loaded: dict[str, Loaded] = field(default_factory=dict)
+    init: str | None = None
+    self_contained: bool = False
+
+
+class StoredTensor(NamedTuple):
+    """A tensor of the model that `init=` has."""
+
+    origin: Origin
+    read: Read
+
+    def value(self) -> Tensor:
+        """Return it as it is stored."""
+        return self.read(self.origin.names[VALUE])
+
+
+def dtype_name(dtype: torch.dtype) -> str:
+    """Return the name of a dtype as `Origin` has it."""
+    return str(dtype).removeprefix("torch.")
+
+
+def checksum(entries: Mapping[str, Tensor]) -> int:
+    """Return the CRC-32 of the tensors' dtypes, shapes and bits."""
+    crc = 0
+    for _, tensor in sorted(entries.items()):
+        crc = zlib.crc32(f"{tensor.dtype}{tuple(tensor.shape)}".encode(), crc)
+        for part in tensor.detach().contiguous().reshape(-1).view(torch.uint8).split(SLICE):
+            crc = zlib.crc32(part.to("cpu", copy=True).numpy().data, crc)  # after `numpy`, memory cannot be resized
+    return crc
+
+
+def finish_loading(layer: nn.Module | None, entries: Entries, origin: Origin) -> Loaded:
+    """Give a layer the scales among the fetched `entries`, if there are any, once its weight has their value."""
+    if len(entries) == 1:
+        return Loaded(origin, origin.checksum)
+    set_scales(layer, {key: tensor for key, tensor in entries.items() if key != VALUE})
+    return Loaded(origin, checksum({VALUE: entries[VALUE]} | scales_of(layer)))

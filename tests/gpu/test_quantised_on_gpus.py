@@ -1,0 +1,55 @@
+"""Parameter subclasses take their attached tensors to a simulated GPU, and back."""
+
+import os
+
+import pytest
+import torch
+from torch import nn
+
+import heturun
+from tests import simulated_gpu
+from tests.conftest import thorough
+
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
+DATA = (torch.randn(8, 4, generator=torch.Generator().manual_seed(0)), torch.arange(8) % 4)
+
+
+class Packed(nn.Parameter):
+    """A weight of integers, with a scale for each row."""
+
+
+class Layer(nn.Linear):
+    def __init__(self):
+        super().__init__(4, 4)
+        self.weight = Packed(torch.randint(-8, 8, (4, 4), dtype=torch.int8), requires_grad=False)
+        self.weight.scale = torch.rand(4, 1) / 8
+
+    def forward(self, x):
+        assert type(self.weight) is Packed
+        return nn.functional.linear(x, self.weight * self.weight.scale, self.bias)
+
+
+def build():
+    torch.manual_seed(0)
+    model = nn.Sequential(Layer(), Layer())
+    return model, torch.optim.SGD([layer.bias for layer in model], lr=0.5)
+
+
+def train_rank(directory):
+    os.chdir(directory)
+    model, optimizer = build()
+    options = {"placement": "2x1", "device": "cuda", "tf32": "off", "microbatches": 2, "argv": []}
+    heturun.fit(model, DATA, optimizer=optimizer, epochs=2, **options)
+    layer = model[int(os.environ["RANK"])]
+    return layer.bias.tolist(), layer.weight.scale.device.type
+
+
+@thorough
+def test_the_state_of_a_parameter_subclass_moves_with_it(tmp_path):
+    found = simulated_gpu.run_ranks(2, train_rank, tmp_path, timeout_s=240, preload=("pipeline.api.fit",))
+    model, optimizer = build()
+    for _ in range(2):
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(DATA[0]), DATA[1]).backward()
+        optimizer.step()
+    assert found == [(pytest.approx(layer.bias.tolist(), abs=1e-5), "cpu") for layer in model]

@@ -1,0 +1,215 @@
+"""LoRA on the meta device, and on weights that bitsandbytes has quantised, against transformers' own loading."""
+
+from __future__ import annotations
+
+import copy
+
+import peft
+import pytest
+import torch
+import transformers as hf
+from torch import nn
+
+import heturun
+from pipeline.checkpointing import dcp
+from pipeline.errors import UserError
+from pipeline.models import stand_ins
+from pipeline.models.layered import build_blocks
+from pipeline.models.quantised import scale_bytes
+from pipeline.models.replay.units import copy_modules
+from tests.helpers.qlora_script import (
+    ROWS,
+    SGD,
+    TOKENS,
+    adapter,
+    on_meta,
+    plain_training,
+    pretrained,
+    quantisation,
+    save_base,
+    with_lora,
+)
+
+BATCH = {"input_ids": TOKENS, "labels": TOKENS}
+
+
+@pytest.fixture(autouse=True)
+def base(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("pipeline.train.run.write_reports", lambda *given, **more: None)
+    return save_base()
+
+
+@pytest.fixture
+def repacking(monkeypatch):
+    """Make bitsandbytes repack 4-bit weights in evaluation mode, on any CPU."""
+    monkeypatch.setattr("bitsandbytes.nn.modules.has_avx512bf16", lambda: True)
+
+
+def assert_close(found, expected, atol=1e-5):
+    torch.testing.assert_close(dict(found), dict(expected), rtol=0, atol=atol)
+
+
+@pytest.mark.parametrize(("kind", "reads_init"), [("nf4", True), ("nf4", False), ("int8", True), ("int8", False)])
+def test_training_with_validations_and_a_resume_equals_a_plain_loop(kind, reads_init, repacking):
+    expected = plain_training(with_lora(pretrained(kind)), 3)
+    build, init = (on_meta, "base") if reads_init else (pretrained, None)
+    heturun.fit(with_lora(build(kind)), ROWS, val=ROWS, init=init, epochs=1, checkpoint="saved", **SGD)
+    model = with_lora(build(kind))
+    result = heturun.fit(model, ROWS, val=ROWS, init=init, epochs=3, checkpoint="saved", resume="saved", **SGD)
+    for weights in (result.weights, model.state_dict(), dcp.read_weights(dcp.latest("saved"))):
+        assert_close(weights, expected)
+    result.export("adapter")
+    assert_close(peft.PeftModel.from_pretrained(pretrained(kind), "adapter").state_dict(), expected)
+
+
+@pytest.mark.parametrize("kind", ["nf4", "int8"])
+def test_a_self_contained_checkpoint_brings_its_own_scales(kind):
+    save_base("other", seed=1)
+    heturun.fit(with_lora(on_meta(kind)), ROWS, init="base", checkpoint="saved", self_contained=True, **SGD)
+    result = heturun.fit(with_lora(on_meta(kind)), ROWS, init="other", epochs=2, resume="saved", **SGD)
+    assert_close(result.weights, plain_training(with_lora(pretrained(kind)), 2))
+
+
+@pytest.mark.parametrize("kind", ["fp4", "int8"])
+def test_a_quantised_model_is_exported_and_read_again_as_it_is(kind):
+    expected = plain_training(pretrained(kind), 1)
+    heturun.fit(on_meta(kind), ROWS, init="base", **SGD).export("tuned")
+    assert_close(pretrained(path="tuned").state_dict(), expected)
+    result = heturun.fit(heturun.quantize(on_meta(path="tuned")), ROWS, init="tuned", checkpoint="saved", **SGD)
+    assert_close(result.weights, plain_training(pretrained(kind), 2))
+    assert_close(dcp.read_weights(dcp.latest("saved")), result.weights, atol=0)
+    with pytest.raises(UserError, match=r"quantised there, but not in the model; call heturun\.quantize"):
+        heturun.fit(on_meta(), ROWS, init="tuned")
+
+
+def test_a_resume_with_another_quantisation_is_refused():
+    heturun.fit(with_lora(on_meta("nf4")), ROWS, init="base", checkpoint="saved", **SGD)
+    with pytest.raises(UserError, match="another shape or quantisation"):
+        heturun.fit(with_lora(on_meta("fp4")), ROWS, init="base", resume="saved", epochs=2, **SGD)
+
+
+def test_the_transposed_weights_of_a_bfloat16_gpt2_are_quantised_as_transformers_does():
+    config = hf.GPT2Config(vocab_size=32, n_positions=8, n_embd=32, n_layer=1, n_head=2)
+    hf.GPT2LMHeadModel(config).bfloat16().save_pretrained("gpt2")
+    model, expected = on_meta("nf4", "gpt2"), pretrained("nf4", "gpt2")
+    sizes = [scale_bytes(model), *(each.nbytes for each in model.parameters())]
+    heturun.fit(model, ROWS, init="gpt2", **SGD | {"learning_rate": 1e-30})
+    assert sizes == [scale_bytes(expected), *(each.nbytes for each in expected.parameters())]
+    expected.train()(**BATCH)  # which converts the biases
+    assert_close(model.state_dict(), expected.state_dict(), atol=1e-20)
+
+
+@pytest.mark.parametrize("kind", ["nf4", "fp4"])
+def test_a_model_that_was_evaluated_before_still_learns(kind):
+    from bitsandbytes.functional import _convert_weight_packed_for_cpu
+
+    model, reference = with_lora(pretrained(kind)), with_lora(pretrained(kind))
+    for weight in (each for each in model.parameters() if hasattr(each, "quant_state")):
+        weight.data, _ = _convert_weight_packed_for_cpu(weight.data, weight.quant_state)
+    start, expected = copy.deepcopy(adapter(reference.state_dict())), adapter(plain_training(reference, 1))
+    found = adapter(heturun.fit(model, ROWS, **SGD).weights)
+    assert all((found[name] - each).norm() < 0.1 * (start[name] - each).norm() for name, each in expected.items())
+
+
+@pytest.mark.parametrize("kind", [None, "nf4", "int8"])
+def test_large_matrices_are_traced_and_checked_without_being_formed(kind, monkeypatch):
+    formed, stand_in = [], stand_ins.stand_in
+    monkeypatch.setattr(stand_ins, "LARGE_MATRIX", 2048)
+    monkeypatch.setattr(
+        stand_ins, "stand_in", lambda *given, **more: formed.append(given[1]) or stand_in(*given, **more)
+    )
+    layered = heturun.cut(with_lora(on_meta(kind)), BATCH, init="base")
+    assert 0 < max(each.numel() for each in formed) < 2048
+    tensors = layered.recipe.batches.flatten(BATCH)
+    for block in build_blocks(layered, 0, len(layered.blocks), seed=0):
+        tensors = block(*tensors)
+    torch.testing.assert_close(tensors[0], with_lora(pretrained(kind)).train()(**BATCH).loss)
+
+
+@pytest.mark.parametrize("init", [None, "owner/absent", "config"])
+def test_a_dry_run_needs_no_weights(init, base, capfd):
+    base.config.save_pretrained("config")
+    with pytest.raises(SystemExit, match="0"):
+        heturun.fit(with_lora(on_meta("nf4")), ROWS, init=init, argv=["--dry-run"], **SGD)
+    output = "".join(capfd.readouterr())
+    assert "blocks per stage" in output and ("are not checked" in output) == (init is not None)
+
+
+@pytest.mark.parametrize(
+    ("call", "message"),
+    [
+        (lambda: heturun.quantize(with_lora(on_meta()), quantisation("nf4")), "before get_peft_model"),
+        (lambda: heturun.quantize(pretrained(), quantisation("nf4")), "has its weights"),
+        (lambda: heturun.quantize(on_meta("nf4"), quantisation("nf4")), "quantised already"),
+        (lambda: heturun.quantize(on_meta()), "no config; expected BitsAndBytesConfig"),
+        (lambda: heturun.quantize(on_meta(), "nf4"), "a str without"),
+    ],
+)
+def test_what_cannot_be_quantised_is_refused(call, message):
+    with pytest.raises(UserError, match=message):
+        call()
+
+
+class Scaled(nn.Parameter):
+    pass
+
+
+def test_a_copy_keeps_the_class_of_a_parameter_and_has_its_own_state():
+    layer, model = nn.Linear(2, 2), pretrained("nf4")
+    layer.weight = Scaled(layer.weight.data)
+    layer.weight.scale = torch.ones(2)
+    assert type(copy_modules(layer).weight) is Scaled and copy_modules(layer).weight.scale.tolist() == [1, 1]
+    ours, theirs = (each.model.layers[0].mlp.up_proj for each in (copy_modules(model), model))
+    assert type(ours.weight) is type(theirs.weight) and ours.weight.data_ptr() == theirs.weight.data_ptr()
+    assert ours.quant_state is ours.weight.quant_state is not theirs.quant_state
+
+
+# --- adapters on the meta device
+
+LORA = {"task_type": "CAUSAL_LM", "target_modules": ["q_proj", "up_proj"]}
+
+
+@pytest.mark.parametrize(
+    ("config", "kind"),
+    [
+        (peft.LoraConfig(**LORA), None),
+        (peft.LoraConfig(**LORA), "nf4"),
+        (peft.LoraConfig(**LORA, use_dora=True), None),
+        (peft.LoraConfig(**LORA, init_lora_weights="gaussian", modules_to_save=["lm_head"]), None),
+        (peft.LoraConfig(task_type="CAUSAL_LM", target_modules=["embed_tokens", "lm_head"]), None),
+        (peft.IA3Config(**LORA, feedforward_modules=["up_proj"]), None),
+        (peft.LoHaConfig(**LORA), None),
+    ],
+    ids=["lora", "qlora", "dora", "saved head", "embeddings", "ia3", "loha"],
+)
+def test_adapters_on_the_meta_device_start_as_peft_starts_them(config, kind):
+    save_base(tie_word_embeddings=True)
+    expected = peft.get_peft_model(pretrained(kind), copy.deepcopy(config))
+    model = peft.get_peft_model(on_meta(kind), copy.deepcopy(config))
+    result = heturun.fit(model, ROWS, val=ROWS, init="base", **SGD | {"learning_rate": 1e-30})
+    assert result.val_loss == pytest.approx(pretrained(kind).train()(**BATCH).loss.item(), abs=1e-5)
+    for name, theirs in expected.named_parameters():
+        ours = model.get_parameter(name)
+        assert (ours.dtype, ours.requires_grad) == (theirs.dtype, theirs.requires_grad)
+        assert ours.float().std().item() == pytest.approx(theirs.float().std().item(), rel=0.25, abs=1e-12), name
+
+
+def test_an_adapter_depends_on_the_seed_and_its_name_but_not_on_the_blocks():
+    def build():
+        return peft.get_peft_model(on_meta(), peft.LoraConfig(**LORA))
+
+    def initial(seed):
+        weights = heturun.fit(build(), ROWS, init="base", seed=seed, **SGD | {"learning_rate": 1e-30}).weights
+        return [each for name, each in weights.items() if "q_proj.lora_A" in name]
+
+    (block,) = build_blocks(heturun.cut(build(), BATCH, init="base", check=False), 2, 3, seed=5)
+    alone = next(each for name, each in block.named_parameters() if "q_proj.lora_A" in name)
+    assert [torch.equal(alone, each) for each in (*initial(5), *initial(6))] == [False, True, False, False]
+
+
+def test_an_initialisation_that_changes_the_base_is_refused():
+    with torch.device("meta"):
+        model = peft.get_peft_model(on_meta(), peft.LoraConfig(**LORA, init_lora_weights="pissa"))
+    with pytest.raises(UserError, match="changes the base weight; build this model with its weights"):
+        heturun.fit(model, ROWS, init="base", **SGD)
