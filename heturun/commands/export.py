@@ -19,7 +19,8 @@ def main(argv: Sequence[str]) -> int:
     parser = subcommand_parser("export", usage=USAGE, about=__doc__, epilog=EPILOG)
     parser.add_argument("checkpoint", type=Path, metavar="CHECKPOINT", help="a checkpoint, or a directory of them")
     parser.add_argument("target", type=Path, metavar="DIR", help="the directory to write, or a .safetensors file")
+    parser.add_argument("--init", metavar="WEIGHTS", help="the frozen weights that it leaves out, if they have moved")
     options = parser.parse_args(argv)
     exporter = import_module("pipeline.api.export_checkpoint")  # by name, since it needs torch
-    print(exporter.export_checkpoint(options.checkpoint, options.target))
+    print(exporter.export_checkpoint(options.checkpoint, options.target, options.init))
     return 0

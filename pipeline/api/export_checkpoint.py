@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -13,12 +14,17 @@ from pipeline.api.model_files import LAYOUT_FILE
 from pipeline.checkpointing import dcp
 from pipeline.checkpointing.directory import VALUES_FILE, find_latest
 from pipeline.checkpointing.export_metadata import MODEL_FILES, export_metadata, write_config
+from pipeline.checkpointing.weight_files import Source
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
+from pipeline.models.quantised import entry_name, scale_names
 
 
-def export_checkpoint(checkpoint: Path, target: Path) -> str:
+def export_checkpoint(checkpoint: Path, target: Path, init: str | None = None) -> str:
     """Export a checkpoint, or the newest in a directory, and return a line that says what was written.
+
+    Args:
+        init: where the frozen weights are that it leaves out, if they have moved. An adapter needs none of them.
 
     Raises:
         UserError: there is no intact checkpoint, or the target cannot be written.
@@ -30,23 +36,25 @@ def export_checkpoint(checkpoint: Path, target: Path) -> str:
         )
     if (target / VALUES_FILE).exists():
         raise UserError(f"{target} is a checkpoint itself; give another directory to write to")
-    values, files, weights = dcp.read_values(folder), _stored_files(folder), dcp.read_weights(folder)
-    weights |= {name: weights[owner] for name, owner in values.get("ties", {}).items() if owner in weights}
+    values, files, source = dcp.read_values(folder), _stored_files(folder), dcp.weight_reader(folder, init=init)
+    ties = {name: owner for name, owner in values.get("ties", {}).items() if owner in source.shapes}
+    everything = {name: name for name in (*source.shapes, *ties)}
+    read = partial(_read, source, ties)
     metadata, done = export_metadata(values.get("settings", {})), f"exported step {values['step']} to {target}"
     if target.suffix == ".safetensors":
-        write_file(weights, target, metadata)
+        write_file(read(everything), target, metadata)
         return done
     stored = files.pop(LAYOUT_FILE, None)
-    layout = {WEIGHTS_FILE: {name: name for name in weights}} if stored is None else parse_json(stored)
+    layout = {WEIGHTS_FILE: everything} if stored is None else parse_json(stored)
 
     def save(directory: Path) -> None:
         for name, data in files.items():
             _inside(directory, name, folder).write_bytes(data)
         for name, names in layout.items():
-            write_file(_named(weights, names, folder), _inside(directory, name, folder), metadata)
+            write_file(read(names), _inside(directory, name, folder), metadata)
         write_config(values.get("config", {}), directory / WEIGHTS_FILE)
 
-    write_directory(save, target, values.get("settings", {}).get("init"))
+    write_directory(save, target, init or values.get("settings", {}).get("init"))
     if stored is None and not values.get("config"):
         return f"{done}: {WEIGHTS_FILE}, for load_state_dict, since the checkpoint has no config of the model"
     has_tokenizer = any("tokenizer" in name or "processor" in name for name in files)
@@ -61,10 +69,15 @@ def _stored_files(folder: Path) -> dict[str, bytes]:
     return {name.removeprefix(MODEL_FILES): data.numpy().tobytes() for name, data in found.items()}
 
 
-def _named(weights: Mapping[str, Tensor], names: Mapping[str, str], folder: Path) -> dict[str, Tensor]:
-    if missing := [name for name in names.values() if name not in weights]:
-        raise UserError(f"{folder} has no {missing[0]}, which its model needs; export to a .safetensors file")
-    return {key: weights[name] for key, name in names.items()}
+def _read(source: Source, ties: Mapping[str, str], names: Mapping[str, str]) -> dict[str, Tensor]:
+    """Return name in a file -> tensor, for `names` and for the scales of those that are quantised."""
+    stored: dict[str, str] = {}
+    for key, name in names.items():
+        stored[key] = ties.get(name, name)
+        stored |= {entry_name(key, scale): each for scale, each in scale_names(name, source.shapes).items()}
+    if missing := [name for name in stored.values() if name not in source.shapes]:
+        raise UserError(f"{source.where} has no {missing[0]}, which its model needs; export to a .safetensors file")
+    return {key: source.read(name) for key, name in stored.items()}
 
 
 def _inside(directory: Path, name: str, folder: Path) -> Path:

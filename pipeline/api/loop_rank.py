@@ -76,7 +76,7 @@ class LoopRank:
         world: World,
     ) -> None:
         self.data, self._model, self._world, self._on_meta = data, model, world, is_on_meta(model)
-        self._cleanup = ExitStack()
+        self._cleanup, self._init = ExitStack(), settings.init
         redirect_dispatch_hooks(model, world.device, self._cleanup)
         self._optimizer, self._files = optimizer, files
         self._cut = partial(cut_for_run, model, data.batches, settings, world, loss=loss, evaluates=True, check=check)
@@ -187,7 +187,7 @@ class LoopRank:
         weights = stage_weights(trainer.stage, copy=self._world.size == 1)
         collect = partial(collect_weights, trainer, on_disk=self._on_meta, model=self._model)
         whole = weights if self._world.size == 1 else collect(weights)
-        result = Result(settings=trainer.settings, _weights=whole, _model=self._model)
+        result = Result(settings=replace(trainer.settings, init=self._init), _weights=whole, _model=self._model)
         trainer.raise_on_all(attempt(lambda: result.export(path, processing_class=self._files.processing_class)))
 
     def close(self) -> None:

@@ -87,7 +87,7 @@ def restore(stage: Stage, origins: Mapping[str, Origin]) -> None:
         UserError: the run has other initial weights, or they cannot be read.
     """
     loaded, layers = stage.origins.loaded, quantised_weights(stage)
-    reader = BaseReader(stage.origins.init or next((each.origin.source for each in loaded.values()), None))
+    reader = BaseReader(stage.origins.source)
     live = stage.model_state() | stage.borrowed_state()
     for name, origin in origins.items():
         own, layer, value = loaded.get(name), layers.get(name), live[f"model.{name}"]

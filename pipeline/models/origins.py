@@ -91,6 +91,11 @@ class Origins:
     init: str | None = None
     self_contained: bool = False
 
+    @property
+    def source(self) -> str | None:
+        """Where this run's initial weights are, if that is known."""
+        return self.init or next((each.origin.source for each in self.loaded.values()), None)
+
 
 class StoredTensor(NamedTuple):
     """A tensor of the model that `init=` has."""

@@ -99,8 +99,7 @@ class Stage:
         instance = instance_of(module for _, module in self.modules)
         self._instance, outer = instance, {} if instance is None else instance.outer_state()
         self._outer_homes = {name: Home(*home) for name, home in outer.items()}
-        self.origins = Origins({} if instance is None else instance.loaded)
-        self._undo = ExitStack()
+        self.origins, self._undo = Origins({} if instance is None else instance.loaded), ExitStack()
         if instance is not None and instance.recipe.in_place:
             instance.recipe.cleanup.callback(self.close)
         for chunk in chunks:

@@ -319,7 +319,7 @@ class CheckpointManager:
             "config": self._config,
             "updates": updates,
             "states": self._states.values(),
-            "settings": self._settings.to_values(),
+            "settings": self._settings.to_values() | {"init": self._stage.origins.source},
             "same": self._invariants,
             "samples": self._task.train.size,
             "fingerprint": self._plan.fingerprint,

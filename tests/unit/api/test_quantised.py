@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import copy
+from pathlib import Path
 
 import peft
 import pytest
 import torch
 import transformers as hf
+from safetensors.torch import load_file
 from torch import nn
 
 import heturun
+from pipeline.api.export_checkpoint import export_checkpoint
 from pipeline.checkpointing import dcp
 from pipeline.errors import UserError
 from pipeline.models import stand_ins
@@ -18,6 +21,7 @@ from pipeline.models.layered import build_blocks
 from pipeline.models.quantised import scale_bytes
 from pipeline.models.replay.units import copy_modules
 from tests.helpers.qlora_script import (
+    RATE,
     ROWS,
     SGD,
     TOKENS,
@@ -59,8 +63,24 @@ def test_training_with_validations_and_a_resume_equals_a_plain_loop(kind, reads_
     result = heturun.fit(model, ROWS, val=ROWS, init=init, epochs=3, checkpoint="saved", resume="saved", **SGD)
     for weights in (result.weights, model.state_dict(), dcp.read_weights(dcp.latest("saved"))):
         assert_close(weights, expected)
+    assert_close(result.model.state_dict(), expected)
     result.export("adapter")
     assert_close(peft.PeftModel.from_pretrained(pretrained(kind), "adapter").state_dict(), expected)
+
+
+def test_an_adapter_is_exported_from_a_checkpoint_without_its_base_or_beside_it():
+    expected, model = plain_training(with_lora(pretrained("nf4")), 1), with_lora(on_meta("nf4"))
+    with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), lr=RATE), init="base") as pipe:
+        pipe.step(BATCH)
+        pipe.save("saved")
+        pipe.export("base")
+    export_checkpoint(Path("saved"), Path("base"))
+    Path("base").rename("moved")
+    export_checkpoint(Path("saved"), Path("adapter"))
+    export_checkpoint(Path("saved"), Path("whole.safetensors"), "moved")
+    assert_close(load_file("whole.safetensors"), expected)
+    save_base()
+    assert_close(peft.PeftModel.from_pretrained(pretrained("nf4"), "adapter").state_dict(), expected)
 
 
 @pytest.mark.parametrize("kind", ["nf4", "int8"])
@@ -74,8 +94,10 @@ def test_a_self_contained_checkpoint_brings_its_own_scales(kind):
 @pytest.mark.parametrize("kind", ["fp4", "int8"])
 def test_a_quantised_model_is_exported_and_read_again_as_it_is(kind):
     expected = plain_training(pretrained(kind), 1)
-    heturun.fit(on_meta(kind), ROWS, init="base", **SGD).export("tuned")
-    assert_close(pretrained(path="tuned").state_dict(), expected)
+    heturun.fit(on_meta(kind), ROWS, init="base", checkpoint="first", **SGD).export("tuned")
+    export_checkpoint(Path("first"), Path("later"))
+    for path in ("tuned", "later"):
+        assert_close(pretrained(path=path).state_dict(), expected)
     result = heturun.fit(heturun.quantize(on_meta(path="tuned")), ROWS, init="tuned", checkpoint="saved", **SGD)
     assert_close(result.weights, plain_training(pretrained(kind), 2))
     assert_close(dcp.read_weights(dcp.latest("saved")), result.weights, atol=0)
