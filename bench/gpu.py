@@ -43,7 +43,7 @@ from pipeline.models.layered import LayeredModel
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import max_in_flight, program
-from pipeline.stage.build import make_stage, tie_of
+from pipeline.stage.build import make_stage, ties_of
 from pipeline.stage.cuda_timer import make_cuda_timer
 from pipeline.stage.executor import Executor, Hooks
 from pipeline.stage.optim.factory import make_optimizer
@@ -195,8 +195,8 @@ def heturun_loop(
     model, plan = case.model(), SCHEDULES[schedule]
     counts = case.counts if stages > 1 else (len(model.blocks),)
     parts = MICROBATCHES if plan.splits_batches and stages > 1 else 1
-    tied = tie_of(model, counts)
-    shape = PipelineSpec(stages=stages, microbatches=parts, tie=(tied.owner, tied.borrower) if tied else None)
+    tied = ties_of(model, counts)
+    shape = PipelineSpec(stages=stages, microbatches=parts, ties=tuple({(tie.owner, tie.borrower) for tie in tied}))
     here = make_stage(
         model, counts, stage, case.optimizer, seed=0, criterion=case.criterion, device=device,
         in_flight=max_in_flight(plan, shape, stage),
@@ -204,7 +204,7 @@ def heturun_loop(
     )  # fmt: skip
     hooks = Hooks(learning_rate=lambda update: 1e-5)
     supply(hooks, case, resident(case, device), device, parts)
-    executor = timed_executor(here, transport, hooks, device, position=stage, spec=shape, tie=tied)
+    executor = timed_executor(here, transport, hooks, device, position=stage, spec=shape, ties=tied)
     done = 0
 
     def run(batches: int) -> None:

@@ -20,8 +20,6 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NoReturn
 
-from typing_extensions import override
-
 from pipeline import datasets as _ours
 
 _OLD_NAMES = ("DATASETS", "PHOTOS", "Options", "Split", "Splits", "load", "test_io")
@@ -50,11 +48,9 @@ def _combined_split(their_split: type) -> type:
     """Return a subclass of Hugging Face's `Split` that builds our `Split` when it is given our keywords."""
 
     class SplitType(type):
-        @override
         def __call__(cls, *args: Any, **kwargs: Any) -> Any:
             return (_ours.Split if kwargs.keys() - {"name"} else their_split)(*args, **kwargs)
 
-        @override
         def __instancecheck__(cls, instance: object) -> bool:
             return isinstance(instance, their_split | _ours.Split)
 
@@ -87,7 +83,6 @@ class _PlaceholderType(type):
     `isinstance(data, datasets.Dataset)`.
     """
 
-    @override
     def __call__(cls, *args: Any, **kwargs: Any) -> NoReturn:
         raise ModuleNotFoundError(_NOT_INSTALLED, name=__name__)
 

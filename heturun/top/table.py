@@ -19,8 +19,6 @@ from typing import NamedTuple
 from heturun.launch.supervisor.snapshot import JobSnapshot, PipelineSnapshot, WorkerSnapshot
 from pipeline.core.io.formatting import align_columns, human_bytes
 
-NARROW = 80
-
 
 class TableRow(NamedTuple):
     """A row for one worker or for a whole pipeline. `stages` is the text of the stage column."""

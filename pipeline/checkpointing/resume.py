@@ -119,17 +119,6 @@ def find_resume_state(
     return ResumeState(str(folder), DataPosition(**values["position"]), values["updates"], values["settings"])
 
 
-def checkpoint_settings(directory: str) -> dict[str, Any]:
-    """Return the settings of the newest checkpoint in `directory`, migrated to today's fields.
-
-    Raises:
-        UserError: there is no readable checkpoint.
-    """
-    from pipeline.checkpointing import dcp
-
-    return migrate_settings(dcp.read_values(dcp.latest(directory))["settings"])
-
-
 def checkpoint_partition(directory: str) -> tuple[tuple[int, ...], dict[str, Any]]:
     """Return the blocks per stage of the newest checkpoint in `directory`, if it records them, and its settings.
 

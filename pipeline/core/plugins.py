@@ -144,6 +144,9 @@ def _parameters(function: Any) -> list[inspect.Parameter]:
     return list(inspect.signature(function).parameters.values())
 
 
+_PARSING = threading.Lock()  # Python 3.11's ast.parse fails at times if two threads are in it
+
+
 def read_constant(given: str, attribute: str, otherwise: T, *, folders: Sequence[Path]) -> T:
     """Return a constant attribute of a plugin, or `otherwise`, by parsing its file without running it.
 
@@ -155,7 +158,8 @@ def read_constant(given: str, attribute: str, otherwise: T, *, folders: Sequence
     file, _, name = given.rpartition(":")
     path = search(file, folders)
     try:
-        body = [] if path is None else ast.parse(path.read_bytes()).body
+        with _PARSING:
+            body = [] if path is None else ast.parse(path.read_bytes()).body
     except (OSError, SyntaxError, ValueError):  # reported when the file is run
         return otherwise
     for node in body:

@@ -136,7 +136,8 @@ class MetricsLogger:
     """Logs each event as a console line and to every writer, and keeps the curves for the report.
 
     `validations` holds (update, loss), and `reached` (bytes sent between replicas, accuracy), for each validation.
-    `extra` values (bubble, memory_bytes ...) go only to the writers.
+    `extra` values (bubble, memory_bytes ...) go only to the writers. With `sdpipe`, the lines have SDPipe's words
+    and count epochs from 0; otherwise from 1, as the progress bar does. The writers always count from 0.
     """
 
     def __init__(
@@ -145,8 +146,10 @@ class MetricsLogger:
         *,
         is_logging_rank: Callable[[], bool] = lambda: True,
         writers: tuple[ScalarWriter, ...] = (),
+        sdpipe: bool = True,
     ) -> None:
-        self._criterion = criterion
+        self._criterion, self._sdpipe = criterion, sdpipe
+        self._first_epoch = 0 if sdpipe else 1
         self._is_logging_rank = is_logging_rank
         self._writers = writers
         self._update = 0
@@ -160,9 +163,9 @@ class MetricsLogger:
         """The loss by update, over all pipelines; that of a long run is thinned."""
         return self.losses.points()
 
-    def start(self, epochs: int, iterations: int, *, sdpipe: bool = True, **extra: Any) -> None:
-        """Log the start of the run, in SDPipe's words unless `sdpipe` is false."""
-        self.info(training_line(epochs, iterations, sdpipe=sdpipe))
+    def start(self, epochs: int, iterations: int, **extra: Any) -> None:
+        """Log the start of the run."""
+        self.info(training_line(epochs, iterations, sdpipe=self._sdpipe))
         self._write("start", {"epochs": epochs, "iterations": iterations, **extra})
 
     def settings(self, values: Mapping[str, Any], *, batches: int) -> None:
@@ -193,7 +196,7 @@ class MetricsLogger:
         speed = samples / seconds if seconds > 0 else 0.0
         shown = self._criterion.log_format.window.format(**means)
         if shown:
-            self.info(speed_line(epoch, batch, samples_per_s=speed, shown=shown))
+            self.info(speed_line(epoch + self._first_epoch, batch, samples_per_s=speed, shown=shown))
         values = {"samples_per_s": speed, "step_s": seconds / max(1, update - self._update), **means, "lr": lr}
         values["samples"] = sums.get("samples", 0.0)  # the samples behind the means
         self._write("window", {"epoch": epoch, "batch": batch, "update": update, **values, **extra})
@@ -201,8 +204,8 @@ class MetricsLogger:
 
     def epoch(self, *, epoch: int, update: int, sums: Sums, lr: float, seconds: float, **extra: Any) -> None:
         """Log the end of an epoch; `sums` covers all its batches on all replicas."""
-        means = self._criterion.means(sums)
-        self.info(self._criterion.log_format.train.format(epoch=epoch, lr=lr, seconds=seconds, **means))
+        means, number = self._criterion.means(sums), epoch + self._first_epoch
+        self.info(self._criterion.log_format.train.format(epoch=number, lr=lr, seconds=seconds, **means))
         values = {"epoch": epoch, "update": update, **means, "lr": lr, "seconds": seconds}
         self._write("train", {**values, "samples": sums.get("samples", 0.0), **extra})
 
@@ -218,7 +221,7 @@ class MetricsLogger:
     def validation(self, *, epoch: int, update: int, sums: Sums, **extra: Any) -> None:
         """Log a validation; `sums` covers the whole validation set."""
         means = self._criterion.means(sums)
-        self.info(self._criterion.log_format.validation.format(epoch=epoch, **means))
+        self.info(self._criterion.log_format.validation.format(epoch=epoch + self._first_epoch, **means))
         self.validations.append((update, means["loss"]))
         if self.sent.bytes and "acc" in means:
             self.reached.append((self.sent.bytes, means["acc"]))

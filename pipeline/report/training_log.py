@@ -172,7 +172,9 @@ class TrainingLog:
         if own_writer is not None:
             self._own_writer = LoggingRankWriter(lambda: True, lambda first: (own_writer,))
             writers.append(self._own_writer)
-        self.log = MetricsLogger(criterion, is_logging_rank=is_logging_rank, writers=tuple(writers))
+        self.log = MetricsLogger(
+            criterion, is_logging_rank=is_logging_rank, writers=tuple(writers), sdpipe=settings.task != FIT
+        )
         self._unread, self._updates = Window(), list[float]()  # sums still on the device, and their updates
         self.own_loss: float | None = None  # this pipeline's last loss read from the device
         self._own: list[Row] = []  # read from the device, not yet shared
@@ -190,9 +192,7 @@ class TrainingLog:
         """Start or resume after `batches` batches, at this global batch; None if the others are already training."""
         self.log.settings(self._settings.to_values(), batches=batches)
         if batches == 0:
-            self.log.start(
-                self._settings.epochs, self._step_schedule.batches_per_epoch, sdpipe=self._settings.task != FIT
-            )
+            self.log.start(self._settings.epochs, self._step_schedule.batches_per_epoch)
         self._window_start = self._epoch_start = self._clock()
         self._batches = batches
         self._since = batch_index

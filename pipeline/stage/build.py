@@ -58,11 +58,6 @@ def _ties(
     return tuple(found)
 
 
-def tie_of(model: LayeredModel, counts: Sequence[int], *, stages_per_worker: int = 1) -> Tie | None:
-    """Return the first of `ties_of` that is not frozen, or None; enough if only two workers share parameters."""
-    return next((tie for tie in ties_of(model, counts, stages_per_worker=stages_per_worker) if not tie.frozen), None)
-
-
 def make_stage(
     model: LayeredModel,
     counts: Sequence[int],

@@ -159,7 +159,7 @@ class Executor:
     """Runs programs for worker `position` of the pipeline that `spec` describes.
 
     Args:
-        ties: the tied parameters that its links carry. If `tie` is given instead, all the stage's ties are used.
+        ties: the tied parameters that its links carry.
         mixer: mixes weights with other replicas.
         guard: held while weights or optimiser state change, so that other threads can copy them safely.
         wrap: replaces the handlers for training, for example to emulate a straggler.
@@ -177,7 +177,6 @@ class Executor:
         spec: PipelineSpec,
         hooks: Hooks,
         reducer: Reducer | None = None,
-        tie: Tie | None = None,
         ties: Sequence[Tie] = (),
         mixer: WeightMixer | None = None,
         guard: AbstractContextManager[Any] | None = None,
@@ -190,9 +189,8 @@ class Executor:
         self.position, self.workers = position, spec.workers
         self.reducer = reducer or NoReducer()
         self.mixer = mixer or NoMixer()
-        self.tie = tie
         self._links = spec.links
-        self._tied_names = _names_by_link(ties if tie is None else stage.ties or (tie,), spec)
+        self._tied_names = _names_by_link(ties, spec)
         self._guard = guard or nullcontext()
         self._look_ahead = look_ahead
         self._ordered = spec.ordered

@@ -39,7 +39,7 @@ from pipeline.stage.optim.base import OptimizerFactory, ParamGroups
 from pipeline.stage.optim.bound import BoundOptimizer, OptimizerBinder
 from pipeline.stage.optim.float32_step import step_in_float32, steps_in_float32
 from pipeline.stage.optim.loss_scaler import LossScaler
-from pipeline.stage.optim.state import fill_missing, momenta, reset, state_keys
+from pipeline.stage.optim.state import reset, state_keys
 from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.stage.recompute import ForwardState
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
@@ -521,15 +521,6 @@ class Stage:
     def optimizer_keys(self) -> frozenset[str] | None:
         """The keys of the optimiser's state per parameter; None if they are unknown, as for a user's optimiser."""
         return state_keys(self.optimizer) if self.user_optimizer is None else None
-
-    def optimizer_tensors(self) -> list[Tensor]:
-        """Return the optimiser's parameter-shaped state tensors (momentum, moments), in parameter order.
-
-        A parameter that has had no gradient yet gets zeros, since another replica may have used it.
-        """
-        states = self._parameter_states()
-        fill_missing(states)
-        return [tensor for leaf, state in states for tensor in momenta(state, leaf)]
 
     def reset_momentum(self) -> None:
         """Zero the optimiser's momenta and step counts."""

@@ -108,7 +108,7 @@ def settings(folder, **values):
 
 
 def pooling_of(path, **values):
-    return with_trained_pooling(settings(path.parent, init=str(path), **values), task(), None)[0].pooling
+    return with_trained_pooling(settings(path.parent, init=str(path), **values), task().model, None)[0].pooling
 
 
 def test_params_use_the_pooling_recorded_in_their_symbol_file(tmp_path):

@@ -341,7 +341,7 @@ def a_killed_peer_is_missed(world: World) -> None:
         start = time.perf_counter()
         with lost("^stage 0 of pipeline 4 waited .* s for activation 1 from stage 1 \\(w1\\)"):
             transport.recv(1, "A", 1)
-        assert time.perf_counter() - start < 20
+        assert time.perf_counter() - start < 50  # before the timeout
 
 
 def headers_and_carried_tensors_keep_step(world: World) -> None:

@@ -54,27 +54,23 @@ def test_unseeded_ranks_train_rank_zeros_model_and_keep_only_their_stage():
     assert "layers.0.weight" in first and "layers.0.weight" not in last and "layers.1.weight" not in first
 
 
-@thorough
 def test_threads_get_a_copy_each_and_leave_the_whole_model_trained():
     heturun("-w", "4", "--launcher", "threads", *SCRIPT, *TWO_BY_TWO)
     assert_export_equals_plain_training()
     assert ranks()[0]["is_main"] and len(ranks()[0]["held"]) == len(list(Tied().parameters()))
 
 
-@thorough
 def test_elastic_replicas_start_from_pipeline_zero_with_flags_from_the_environment():
     flags = " ".join((*TWO_BY_TWO, "--local-sgd", "--local-steps", "1"))
     heturun("-w", "4", "--launcher", "local", *SCRIPT, "--not-ours", HETURUN_ARGS=flags, FIT_KEYWORDS='{"argv": []}')
     assert_export_equals_plain_training()  # averaging after every SGD step equals all-reduce
 
 
-@thorough
 def test_without_a_layout_each_process_is_a_replica_and_fit_can_be_called_again():
     heturun("-w", "2", *SCRIPT, FIT_CASE="twice")
     assert_export_equals_plain_training()
 
 
-@thorough
 def test_the_export_survives_the_loss_of_pipeline_zero():
     script = Path("dying.py")
     script.write_text(

@@ -16,7 +16,7 @@ import train_bert
 import train_resnet
 from heturun.__main__ import main as heturun
 from heturun.compare.storage import read_comparison, read_run, save_comparison
-from pipeline.analysis.trace_replay import tell
+from pipeline.analysis.trace_replay import describe_traces
 from pipeline.api import recipe
 from pipeline.checkpointing import dcp
 from pipeline.checkpointing.migrations import restore_settings
@@ -152,7 +152,7 @@ def test_a_trace_is_read_with_its_settings(run, tmp_path):
     stored = [read(path)["report"]["spans"] for path in sorted(folder.iterdir())]
     assert [len(each.report.spans) for each in recordings] == [len(spans) for spans in stored]
     assert restore_settings(recordings[0].settings).preduce == run.endswith("preduce")
-    assert "stage 0" in tell([folder])
+    assert "stage 0" in describe_traces([folder])
 
 
 @pytest.mark.parametrize("run", runs_with("profile.json"))

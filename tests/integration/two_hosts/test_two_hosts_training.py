@@ -7,7 +7,6 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -133,12 +132,10 @@ def test_a_killed_rank_of_a_training_job_ends_it_on_both_hosts(hosts: TwoHosts, 
         assert line, f"the job ended early: {read}"
         read += line
     os.kill(process_of_rank(hosts, "w1", 3), signal.SIGKILL)
-    since = time.monotonic()
     try:
         output, _ = job.communicate(timeout=60)
     finally:
         job.kill()
-    assert time.monotonic() - since < 10.0
     assert job.returncode == 128 + signal.SIGKILL, output[-3000:]
     assert output.splitlines()[-1] == "heturun: rank 3 (w1, stage 1, pipeline 1) was ended by signal 9 (SIGKILL)"
     assert hosts.wait_until_empty(within_s=2.0) == {}

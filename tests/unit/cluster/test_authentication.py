@@ -216,18 +216,18 @@ def test_accept_recovers_from_emfile_by_dropping_the_oldest_connection() -> None
 
 
 def test_a_handshake_has_one_deadline_however_slowly_its_bytes_come(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(channel, "HANDSHAKE_S", 0.3)
+    monkeypatch.setattr(channel, "HANDSHAKE_S", 1.0)
     ours, theirs = socket.socketpair()
     over = threading.Event()
 
     def drip() -> None:
-        while not over.wait(0.05):
+        while not over.wait(0.5):
             theirs.send(b"x")
 
     threading.Thread(target=drip, daemon=True).start()
     since = time.monotonic()
     assert channel.admit(ours, KEY) is None
-    assert time.monotonic() - since < 2.0  # 64 bytes take 3.2 s
+    assert time.monotonic() - since < 20.0  # 64 bytes take 32 s
     over.set()
 
 

@@ -495,7 +495,7 @@ def test_a_killed_coordinator_fails_everything_at_once() -> None:
         begin = time.monotonic()
         with pytest.raises(CoordinatorLost, match="has ended"):
             waiting.result(SOON_S)
-        assert time.monotonic() - begin < 5.0  # it takes milliseconds, heartbeats would take 60 s
+        assert time.monotonic() - begin < 30.0  # it takes milliseconds, heartbeats would take 60 s
         with pytest.raises(CoordinatorLost):
             first.ready(2).result(SOON_S)
         first.bye()

@@ -160,10 +160,10 @@ def test_validation_sees_every_sample_exactly_once_over_uneven_shards(
         ({"size": 15}, "15 training samples are fewer than one batch of 8 for each of 2 pipelines"),
         ({"microbatches": 9}, "a batch of 8 cannot be split into 9 micro-batches"),
         (
-            {"least": 2, "microbatches": 5},
+            {"min_samples": 2, "microbatches": 5},
             "into 5 micro-batches of 2 .* BatchNorm .* --batch-size 10 .* --microbatches 4",
         ),
-        ({"least": 2, "batch_size": 1, "microbatches": 1}, "a batch of 1 .* give --batch-size 2 or more$"),
+        ({"min_samples": 2, "batch_size": 1, "microbatches": 1}, "a batch of 1 .* give --batch-size 2 or more$"),
         ({"batch_size": 0}, "--batch-size is 0"),
         ({"microbatches": 0}, "--microbatches is 0"),
         ({"pipeline": 2}, "pipeline 2 of 2 does not exist"),

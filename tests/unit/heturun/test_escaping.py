@@ -48,7 +48,7 @@ def test_a_setting_shows_as_typed_in_tensorboard(text):
 
 
 def test_lines_above_the_bar_of_a_comparison_show_as_typed(capsys):
-    ProgressDisplay(1).say("fd00:100:ab::1 [bold] [/x]")
+    ProgressDisplay(1).log("fd00:100:ab::1 [bold] [/x]")
     assert capsys.readouterr().err == "fd00:100:ab::1 [bold] [/x]\n"
 
 

@@ -21,7 +21,6 @@ from typing import Any
 
 import pytest
 
-from heturun.commands.top import COLOURS, coloured
 from heturun.launch.events import Closed, Elastic, Exited, Published, Started
 from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.elastic_policy import FaultPolicy, SupervisorState
@@ -32,6 +31,7 @@ from heturun.top.discovery import StatusClient, attach, find_jobs
 from heturun.top.html_view import page, render_body
 from heturun.top.server import PageServer
 from heturun.top.table import render_lines, select_rows
+from heturun.top.terminal import COLOURS, coloured
 from pipeline.cluster import channel
 from pipeline.cluster.world import join_world
 from pipeline.errors import UserError

@@ -108,7 +108,9 @@ def test_every_optimiser_can_update_parameters_incrementally(optimizer: str) -> 
             step(stage, number)
             reducer.finish()
             stage.update(0.1 / (1 + number))
-        states.append([tensor.clone() for tensor in (*stage.model_state().values(), *stage.optimizer_tensors())])
+        weights = stage.model_state().values()
+        moments = [each for state in stage.optimizer_states for each in state.values() if isinstance(each, Tensor)]
+        states.append([tensor.clone() for tensor in (*weights, *moments)])
     assert all(torch.equal(one, other) for one, other in zip(*states, strict=True))
 
 

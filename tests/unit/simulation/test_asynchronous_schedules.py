@@ -16,9 +16,9 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.fuzz.jobs import first_violation, random_case
 from pipeline.stage.memory_estimate import estimate_memory
 from tests.conftest import thorough
+from tests.unit.analysis.test_timelines import job
 from tests.unit.planning.test_plan_search import problem
 from tests.unit.simulation.test_prediction import EMULATED, predicted
-from tests.unit.timelines.test_timelines import job
 
 
 def speed(words, pipelines=1):

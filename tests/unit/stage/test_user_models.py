@@ -353,13 +353,6 @@ def test_parameter_rebound_in_a_forward_stays_in_the_flat_vector():
     assert torch.equal(vector.parameters(vector.read())["1.weight"], stage.modules[1][1].weight)
 
 
-def test_optimiser_tensors_have_a_fixed_layout_despite_unused_parameters():
-    stage = make_stage(model_of("late"), (3,), 0, make_optimizer("adamw", learning_rate=1), seed=SEED, criterion=None)
-    stage.backward(0, tuple(map(torch.ones_like, stage.forward(0, (torch.ones(2, 12),)))))
-    stage.update(0.1)
-    assert [each.shape for each in stage.optimizer_tensors()[::2]] == [slot.shape for slot in stage.weights.slots]
-
-
 def inspect_and_measure(model):
     assert least_samples(model) in (1, 2)
     assert len(guessed_sizes(model, batch=2)) == len(model.blocks)

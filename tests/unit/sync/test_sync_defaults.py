@@ -13,7 +13,7 @@ import pytest
 from torch import nn
 
 from pipeline import datasets
-from pipeline.checkpointing.resume import checkpoint_settings
+from pipeline.checkpointing import dcp
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.compat.chocosgd.flags import parse as parse_choco
 from pipeline.compat.chocosgd.translate import static_argv
@@ -126,7 +126,7 @@ def test_checkpoints_of_motef_record_its_consensus_stepsize(tmp_path: Path) -> N
     common = f"--sync motef --batch-size 8 --checkpoint {tmp_path}/ck --out {tmp_path}/out --runs {tmp_path}/runs"
     for options in ("--epochs 1", "--resume --epochs 2"):
         train_in_threads(parse_resnet(f"{common} {options}".split()), tiny_task(train_size=32), pipelines=2)
-    last = checkpoint_settings(str(tmp_path / "ck"))
+    last = dcp.read_values(dcp.latest(str(tmp_path / "ck")))["settings"]
     assert (last["epochs"], last["consensus_stepsize"]) == (2, 0.1)
 
 
@@ -206,7 +206,7 @@ def test_resume_keeps_momentum_lr_and_momentum_order(tmp_path: Path, begun: str,
     common = f"--sync ef_sgd --batch-size 8 --checkpoint {tmp_path}/ck --out {tmp_path}/out --runs {tmp_path}/runs"
     for options in (f"{begun} --epochs 1", "--resume --epochs 2"):
         train_in_threads(parse_resnet(f"{common} {options}".split()), tiny_task(train_size=32), pipelines=2)
-    last = checkpoint_settings(str(tmp_path / "ck"))
+    last = dcp.read_values(dcp.latest(str(tmp_path / "ck")))["settings"]
     assert last["epochs"] == 2 and (last["momentum_order"], last["momentum"], last["learning_rate"]) == kept
 
 

@@ -9,7 +9,6 @@ from functools import partial
 
 import pytest
 import torch
-from pipeline.train.compressed_links import compressed
 from torch import nn
 
 import heturun
@@ -21,6 +20,7 @@ from pipeline.models.replay.criterion import WeightedMean
 from pipeline.stage.blocks import StageOptions
 from pipeline.sync.compression.activations import ActivationCodec
 from pipeline.train.plan import Task
+from pipeline.train.startup import compressed
 from pipeline.transport.device_wait import DEFAULT_WAITER
 from pipeline.transport.local import local_transports
 from tests.helpers.model_families import FAMILIES
