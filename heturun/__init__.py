@@ -3,20 +3,26 @@
 Importing this package imports no torch; the API (`pipeline.api`) is loaded when one of its names is first used.
 """
 
+import os
 from typing import TYPE_CHECKING
 
+from pipeline.core.extra_arguments import STARTED_FOR
 from pipeline.core.lazy_import import exports
 from pipeline.core.version import VERSION as __version__
 
 if TYPE_CHECKING:
     from pipeline.api.cut import cut
     from pipeline.api.fit import fit
+    from pipeline.api.hf_trainer.trainer import Seq2SeqTrainer as Seq2SeqTrainer
+    from pipeline.api.hf_trainer.trainer import Trainer as Trainer
+    from pipeline.api.hf_trainer.trainer import adapt_trainer as adapt_trainer
     from pipeline.api.loop import Pipeline
     from pipeline.api.quantize import quantize
     from pipeline.api.recipe import recipe_task, run_recipe
     from pipeline.api.result import Result
     from pipeline.train.evaluator import EvalPrediction, PredictionOutput
 
+# Without the Trainer classes, which need accelerate.
 __all__ = [
     "EvalPrediction",
     "Pipeline",
@@ -36,6 +42,9 @@ __getattr__ = exports(
         "Pipeline": "pipeline.api.loop",
         "PredictionOutput": "pipeline.train.evaluator",
         "Result": "pipeline.api.result",
+        "Seq2SeqTrainer": "pipeline.api.hf_trainer.trainer",
+        "Trainer": "pipeline.api.hf_trainer.trainer",
+        "adapt_trainer": "pipeline.api.hf_trainer.trainer",
         "cut": "pipeline.api.cut",
         "fit": "pipeline.api.fit",
         "quantize": "pipeline.api.quantize",
@@ -43,3 +52,8 @@ __getattr__ = exports(
         "run_recipe": "pipeline.api.recipe",
     },
 )
+
+if STARTED_FOR in os.environ and "RANK" in os.environ:  # a worker, whose script may build TrainingArguments next
+    from pipeline.cluster.accelerate_state import prepare_worker
+
+    prepare_worker()

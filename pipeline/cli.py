@@ -38,6 +38,10 @@ COMMON_OPTIONS = (  # fields of the options that --help shows first
     *("placement", "device", "pipeline", "microbatches", "sync", "dry_run"),
     *("checkpoint", "resume", "export"),
 )
+LAYOUT_GROUPS = (  # of the flags that the launcher takes from the command line of a Trainer script
+    *("placement and partition", "pipeline schedule", "replica synchronisation", "model averaging"),
+    *("gossip", "compression", "parameter servers"),
+)
 # Variables in which heturun, torchrun, MPI and Slurm give a process its rank. Reading them initialises nothing.
 _RANK_VARIABLES = ("RANK", "OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "SLURM_PROCID")
 
@@ -160,6 +164,29 @@ class GivenOptionsParser(Parser):
     @override
     def error(self, message: str) -> NoReturn:
         raise UserError(" ".join(message.split()))
+
+
+def split_layout_flags(words: Sequence[str], own: Collection[str] = ()) -> tuple[list[str], list[str]]:
+    """Divide the arguments of a Trainer script into heturun's and the script's, which include its `own` flags.
+
+    --batch-size is heturun's if it has a size per pipeline.
+
+    >>> split_layout_flags("--seed 1 --local-sgd --batch-size 6,2 --placement=2x2 --do_train".split())
+    (['--local-sgd', '--batch-size', '6,2', '--placement=2x2'], ['--seed', '1', '--do_train'])
+    """
+    known = (flag for flag in FIT_FLAGS if flag.group in LAYOUT_GROUPS or flag.field == "batch_size")
+    flags = {option(name): flag for flag in known for name in (flag.field, flag.alias) if name}
+    ours, others, rest = list[str](), list[str](), list(words)
+    while rest:
+        name, equals, _ = rest[0].partition("=")
+        flag = flags.get(name)
+        has_value = (
+            flag is not None and flag.convert is not None and not equals and not "".join(rest[1:2]).startswith("--")
+        )
+        found, rest = rest[: 1 + has_value], rest[1 + has_value :]
+        is_ours = "," in found[-1] if name == "--batch-size" else flag is not None and name not in own
+        (ours if is_ours else others).extend(found)
+    return ours, others
 
 
 def only_rank_zero_warns() -> AbstractContextManager[None]:

@@ -63,7 +63,7 @@ def planned_command(
     cluster: Cluster, command: Sequence[str], *, profiles: Sequence[Path] = (), out: Path = OUT
 ) -> tuple[str, list[str], list[str]]:
     """Return the report on the best plans, and the training command and the variables (NAME=VALUE) for the first."""
-    from heturun.launch.script_options import script_flags
+    from heturun.launch.script_options import script_flags, without_layout_flags
 
     script = require_training_script(command, to="plan")
     at = script.position
@@ -71,6 +71,12 @@ def planned_command(
     report, arguments = load(PLANNER)(
         script.path, script_flags(script, command), available_devices(cluster), profiles=profiles, out=out
     )
+    if script.uses_trainer:
+        return (
+            report,
+            [*without_layout_flags(command)[0], *without_layout_flags([*command[: at + 1], *arguments])[1]],
+            [],
+        )
     if FIT in script.tasks and not read_api_call(script.path).reads_command_line:
         return report, list(command), [f"{USER_ARGS}={shlex.join(arguments)}"]
     return report, [*command[: at + 1], *arguments], []

@@ -6,6 +6,7 @@ import argparse
 import os
 import re
 import secrets
+import shlex
 import shutil
 import sys
 from collections.abc import Mapping, Sequence
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING
 from heturun.commands import COMMANDS
 from pipeline.cluster.slurm_env import in_job, step_tasks
 from pipeline.core.config.output import GRACE_VARIABLE
-from pipeline.core.extra_arguments import COLUMNS, USER_ARGS
+from pipeline.core.extra_arguments import COLUMNS, USER_ARGS, arguments_in
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, MAX_TIMEOUT_S, check_limit
 from pipeline.core.options.argparser import Parser
 from pipeline.core.registry import did_you_mean
@@ -171,7 +172,21 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
         report, command, added = planned_command(_cluster(options, command, allocation), command)
         options.env = [*options.env, *added]
         print(report, flush=True)
+    command = _with_layout_in_variable(options, command)
     return options, _plan(options, command, allocation)
+
+
+def _with_layout_in_variable(options: argparse.Namespace, command: Sequence[str]) -> list[str]:
+    """Move heturun's flags from the command of a Trainer script to the end of the workers' HETURUN_ARGS."""
+    from heturun.launch.cluster_config import load_cluster
+    from heturun.launch.script_options import without_layout_flags
+
+    kept, taken = without_layout_flags(command)
+    if taken:
+        of_cluster = {} if options.config is None else load_cluster(options.config).env
+        before = arguments_in({**os.environ, **of_cluster, **_given_environment(options.env, os.environ)}, USER_ARGS)
+        options.env = [*options.env, f"{USER_ARGS}={shlex.join([*before, *taken])}"]
+    return kept
 
 
 def _with_all_flags(options: argparse.Namespace, command: Sequence[str], cluster: Cluster | None = None) -> list[str]:

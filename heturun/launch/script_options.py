@@ -1,7 +1,8 @@
 """How flags reach a training script besides its command line.
 
 A script that calls `heturun.fit` may have an argument parser of its own, which would reject or swallow heturun's flags.
-So the user may put them into HETURUN_ARGS, and the launcher passes its own in HETURUN_ADDED_ARGS.
+So the user may put them into HETURUN_ARGS, and the launcher passes its own in HETURUN_ADDED_ARGS. The parser of
+a Trainer script knows none of them, so the launcher moves them from its command line to HETURUN_ARGS.
 """
 
 from __future__ import annotations
@@ -18,15 +19,27 @@ from heturun.launch.process_plan import ProcessPlan, synchroniser_of, value_of
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import ADDED_ARGS, STARTED_FOR, USER_ARGS, arguments_in
 from pipeline.core.options.flags import option
-from pipeline.core.training_script import TrainingScript, find_training_script, read_api_call
+from pipeline.core.registry import RegistryEntry, load
+from pipeline.core.training_script import TrainingScript, declared_flags, find_training_script, read_api_call
 
-SHAPES_THE_RUN = ("batch_size", "microbatches", "accumulate", "pipeline", "recompute", "partition", "**")
+SHAPES_THE_RUN = ("microbatches", "accumulate", "pipeline", "recompute", "partition", "**")  # a profile has the batch
+TRAINER_BATCH = {"per_device_train_batch_size": "--batch-size", "gradient_accumulation_steps": "--accumulate"}
+SPLIT_FLAGS = RegistryEntry(entry_point="pipeline.cli:split_layout_flags", help="loaded lazily: imports all configs")
 
 
 def uses_api(command: Sequence[str], directory: Path = Path()) -> bool:
     """Return whether a command runs a script that calls `heturun.fit` or `heturun.Pipeline`."""
     script = find_training_script(command, directory)
     return script is not None and FIT in script.tasks
+
+
+def without_layout_flags(command: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return a Trainer script's command without heturun's flags, and those flags. Any other command keeps all."""
+    script = find_training_script(command, Path())
+    if script is None or not script.uses_trainer:
+        return list(command), []
+    taken, kept = load(SPLIT_FLAGS)(command[script.position + 1 :], declared_flags(script.path))
+    return [*command[: script.position + 1], *kept], taken
 
 
 def with_variable_flags(command: Sequence[str], env: Mapping[str, str | None]) -> list[str]:
@@ -66,6 +79,13 @@ def script_flags(script: TrainingScript, command: Sequence[str]) -> list[str]:
     given = command[script.position + 1 :]
     if FIT not in script.tasks:
         return list(given)
+    if script.uses_trainer:
+        batch = [
+            (flag, value_of(given, f"--{name}") or value_of(given, option(name)))
+            for name, flag in TRAINER_BATCH.items()
+        ]
+        sizes = [word for flag, value in batch if value is not None for word in (flag, value)]
+        return [*sizes, *arguments_in(os.environ, USER_ARGS), *without_layout_flags(command)[1]]
     call = read_api_call(script.path)
     flags = [*arguments_in(os.environ, USER_ARGS), *(given if call.reads_command_line else ())]
     named = {word.partition("=")[0] for word in flags}

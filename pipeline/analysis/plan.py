@@ -15,6 +15,7 @@ from time import perf_counter
 
 from pipeline.analysis.simulate import build_job, link_speed, may_use_nccl, settings_of, worker_memories
 from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, input_bytes, stage_seconds
+from pipeline.core.training_script import find_training_script
 from pipeline.errors import UserError
 from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import Profile, read_profile_file
@@ -58,7 +59,7 @@ def propose(
     Raises:
         UserError: there is no profile, the options conflict, or the model does not fit.
     """
-    settings = settings_of(script, without(argv, ["--placement", "--partition"]))
+    settings = settings_of(script, without(argv, ["--placement", "--partition"]), profile=next(iter(profiles), None))
     if settings.batch_sizes:
         settings = replace(settings, batch_sizes=None)
         argv = [*without(argv, ["--batch-size"]), "--batch-size", str(settings.batch_size)]
@@ -69,6 +70,7 @@ def propose(
     links = replace(measured[0], links=tuple(link for profile in measured for link in profile.links))
     speed_between = partial(link_speed, settings, links)
     problem = build_problem(settings, argv, offers, measured, speed_between=speed_between)
+    problem = replace(problem, strategies=_usable(problem.strategies, script))
     simulate = partial(simulate_proposal, settings, problem, speed_between)
     fits = partial(_fits, settings, problem, speed_between)
     found = list(filter(fits, _proposals(settings, problem, fits)))
@@ -90,6 +92,20 @@ def propose(
         *(argument for argument in kept if argument not in _switches(settings)),
         *chosen,
     ]
+
+
+def _usable(strategies: tuple[Strategy, ...], script: str | Path) -> tuple[Strategy, ...]:
+    """Return the strategies that a script can run: Trainer needs the loss of every step, on all pipelines at once."""
+    found = find_training_script([str(script)], Path())
+    if found is None or not found.uses_trainer:
+        return strategies
+    in_step = (each for each in strategies if each.synchroniser in ("allreduce", "local_sgd"))
+    if usable := tuple(each for each in in_step if each.definition.flushes):
+        return usable
+    raise UserError(
+        "heturun.Trainer needs all-reduce or local SGD, and a schedule that flushes after each batch; leave out "
+        "--pipeline and the synchroniser's flag"
+    )
 
 
 def _proposals(settings: Settings, problem: Problem, fits: Callable[[Proposal], bool]) -> list[Proposal]:

@@ -34,6 +34,7 @@ from pipeline.placement import Place, Placement
 from pipeline.planning.links import link_between
 from pipeline.replicas.elastic_collectives import make_job_rules
 from pipeline.report.plots import draw_scaling
+from pipeline.schedules.config import DEFAULT_MICROBATCHES
 from pipeline.schedules.orders import schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.settings import Settings, fit_settings
@@ -74,7 +75,7 @@ def simulate(
     Raises:
         UserError: the settings, layout and profile conflict, or there is no profile.
     """
-    settings = settings_of(script, argv)
+    settings = settings_of(script, argv, profile=profile)
     if plot is not None and settings.batch_sizes:
         raise UserError(f"--plot varies the number of pipelines; give one --batch-size, not {settings.batch_size_text}")
     if plot is not None:
@@ -112,15 +113,25 @@ def _progress(text: str) -> None:
         print(f"\r{text:60}\r", end="", file=sys.stderr, flush=True)
 
 
-def settings_of(script: str | Path, argv: Sequence[str]) -> Settings:
-    """Return the settings that a training script would parse from `argv`; the script is read but not run."""
+def settings_of(script: str | Path, argv: Sequence[str], *, profile: Path | None = None) -> Settings:
+    """Return the settings that a training script would parse from `argv`; the script is read but not run.
+
+    If it computes its batch size, that is taken from `profile`, or else from the command's.
+    """
     task = script_task(script)
     if task != FIT:
         return {"resnet": parse_resnet, "bert": parse_bert}[task](argv)
     resume_gc()
     parser = GivenOptionsParser()
-    has_own_flags = read_api_call(Path(script)).has_own_flags
-    return fit_settings(vars(parser.parse_known_args(argv)[0]) if has_own_flags else parser.given(argv))
+    call = read_api_call(Path(script))
+    given = vars(parser.parse_known_args(argv)[0]) if call.has_own_flags else parser.given(argv)
+    path = profile or given.get("profile")
+    if path and "batch_size" not in given and {"batch_size", "**"} & set(call.unknown):
+        measured = read_profile_file(Path(path))
+        recorded = None if measured.data is None else measured.data.batch_size  # not by older profiles
+        parts = given.get("microbatches") or DEFAULT_MICROBATCHES
+        given["batch_size"] = recorded or measured.conditions.batch * parts
+    return fit_settings(given)
 
 
 def predict(

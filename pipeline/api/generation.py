@@ -33,14 +33,15 @@ class Call(IntEnum):
 class Generation:
     """Generates with a model that `trainer` holds one stage of; all ranks construct it. It outlives the trainer.
 
-    Without a trainer, the model is whole, and stays on its device.
+    Without a trainer, the model is whole, and stays on its device. `for_forward` connects the stages even if the model
+    has no `generate`.
     """
 
-    def __init__(self, model: object, trainer: Trainer | None = None) -> None:
+    def __init__(self, model: object, trainer: Trainer | None = None, *, for_forward: bool = False) -> None:
         self._model, self._link = model, None
         self._device = None if trainer is None or trainer.world.identity.threads else trainer.world.device
         cut = None if trainer is None else trainer.task.model
-        if trainer is not None and isinstance(cut, CutModel) and hasattr(model, "generate"):
+        if trainer is not None and isinstance(cut, CutModel) and (for_forward or hasattr(model, "generate")):
             self._plan, self._borrowed = cut.recipe.plan, {id(loan.leaf) for loan in trainer.stage.borrowed}
             self._link = None if trainer.world.pipeline_group() is None else StageLink(trainer.world)
 
@@ -55,25 +56,30 @@ class Generation:
                 return
 
     def __call__(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any], *, join_export: Callable[[], object] = lambda: None
+        self,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        *,
+        join_export: Callable[[], object] = lambda: None,
+        method: Callable[..., Any] | None = None,
     ) -> Any:
-        """Return the result of the model's `generate` in evaluation mode; a tensor is on the device of the inputs.
+        """Return the result of `method` or the model's `generate`, in evaluation mode and on the inputs' device.
 
         Raises:
             UserError: the model has no such method, or the pipeline's ranks do not make the same call.
         """
         model = self._model
-        if not isinstance(model, nn.Module) or not hasattr(model, "generate"):
+        if not isinstance(model, nn.Module) or not (method or hasattr(model, "generate")):
             raise UserError(f"{type(model).__name__} has no generate method; give it one, or use a model that has")
         if self._link is not None:
             self._meet(self._link, _fingerprint(args, kwargs), join_export)
         device = self._device or next((each.device for each in model.parameters()), torch.device("cpu"))
         inputs = tensors_in((args, kwargs))
-        # The class's method, since a caller may have put `pipe.generate` in its place.
-        method = partial(type(model).generate, model) if hasattr(type(model), "generate") else model.generate
+        own: Any = type(model)  # the class's method, since a caller may have put `pipe.generate` in its place
+        function = method or (partial(own.generate, model) if hasattr(own, "generate") else model.generate)
         with torch.inference_mode(False), torch.no_grad(), _evaluating(model, self._device):
             args, kwargs = tree_map_only(Tensor, lambda each: each.to(device, copy=True), (args, kwargs))
-            call = partial(method, *args, **kwargs)
+            call = partial(function, *args, **kwargs)
             result = Lockstep(model, self._plan, self._link, device, self._borrowed)(call) if self._link else call()
         return result.to(inputs[0].device) if inputs and isinstance(result, Tensor) else result
 

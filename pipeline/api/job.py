@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Any
 
 from pipeline.api.options import SYNC_FIELDS, Options
+from pipeline.cluster.accelerate_state import take_over
 from pipeline.cluster.exit_handler import report_failures
 from pipeline.cluster.rank_info import RankInfo, identify
 from pipeline.cluster.world import World, join_world
@@ -62,6 +63,8 @@ def join_job(options: Options) -> World:
     world = join_world(spec, timeout_s=deadline(settings), directory=directory)
     world.earlier_runs = next(_RUNS) if me.launcher != "nobody" else 0
     _check_may_run_again(settings, world)
+    if me.launcher != "nobody" and not world.earlier_runs:
+        take_over()
     if world.size > 1:
         use_threads(world)
         if world.launcher == "mpirun" and not settings.dry_run:  # no other place can hold the start-up progress

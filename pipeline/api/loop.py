@@ -36,10 +36,11 @@ from pipeline.api.loop_data import Collated, LoopData, collated, placeholder_spl
 from pipeline.api.loop_options import check_loop_launcher, check_loop_options
 from pipeline.api.loop_rank import EXPORT, GENERATE, LoopRank
 from pipeline.api.model_files import ModelFiles, checked_processing_class, load_exported
-from pipeline.api.options import resolve_options
+from pipeline.api.options import Options, resolve_options
 from pipeline.api.result import Result
 from pipeline.api.sampling import share_pass, stored_order, with_sampler
 from pipeline.checkpointing.resume import ResumeState
+from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.datasets.collate import Collate, Collator
 from pipeline.datasets.counting import Count
@@ -167,7 +168,7 @@ class Pipeline:
         self._files = ModelFiles(model, processing_class)
         self._files.note_collator(collate)
         self.settings, self._has_epochs = resolved.settings, "epochs" in resolved.given
-        world = self._world = join_job(resolved)
+        world = self._world = self._join_job(resolved)
         check_loop_launcher(world)
         check_start(model, self.settings, world)
         self.rank, self.stage = world.rank, world.stage
@@ -185,6 +186,9 @@ class Pipeline:
             logger.info(describe_batch(model, self.settings, world))
             set_up_device(self.settings, world)
         self._conditions = trial_conditions(self.settings, world)
+
+    def _join_job(self, options: Options) -> World:
+        return join_job(options)
 
     # --- training
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from typing import Any
 
 import torch
 from torch import nn
@@ -67,3 +68,16 @@ def _address(tensor: torch.Tensor) -> int | None:
 def _put_gradient(parameter: torch.Tensor, gradient: torch.Tensor) -> None:
     if not parameter.is_meta and (parameter.device, parameter.shape) == (gradient.device, gradient.shape):
         parameter.grad = gradient
+
+
+@contextmanager
+def replaced(owner: object, **values: Any) -> Iterator[None]:
+    """Give an object these attributes in the body."""
+    attributes = vars(owner)
+    with ExitStack() as undo:
+        for name in values:
+            undo.callback(
+                *((attributes.__setitem__, name, attributes[name]) if name in attributes else (attributes.pop, name))
+            )
+        attributes.update(values)
+        yield

@@ -53,14 +53,14 @@ class SignalWatch:
         self.number, self.whole_job = 0, False
         self._grace_s, self._control = grace_s, control
         self._signalled_at = self._failed_at = inf
-        self._training = self._closed = False
+        self.is_training = self._closed = False
         self._wake: Callable[[], object] = lambda: None
         self._handlers: dict[int, Any] = {}  # those that were replaced
         self._wakeup_fd: int | None = None  # likewise
 
     def begin_training(self) -> None:
         """Grant a signal the grace period from now on. Until then it ends the process, which has nothing to save."""
-        self._training = True
+        self.is_training = True
         self.publish(SAVES, f"{self._grace_s:g}")
 
     def request(self, number: int, *, whole_job: bool = False) -> None:
@@ -145,7 +145,7 @@ class SignalWatch:
         """Return when this process must exit, and why."""
         if not self.number:
             return inf, ""
-        if not self._training:
+        if not self.is_training:
             return self._signalled_at, "training has not begun"
         return min(
             (self._signalled_at + self._grace_s, f"it was not written within --grace {self._grace_s:g}"),

@@ -1,9 +1,9 @@
 """Recognise a training script by the calls in its source, whatever the file is called.
 
-A training script calls `heturun.fit` or `heturun.Pipeline`. Or it passes its command line to `parse_resnet` or
-`parse_bert`, and usually calls `train` or `run_recipe`. The source is parsed and never run: an unknown program could
-start real work. Calls into modules beside the script are followed, so `from train_resnet import main; main()` is a
-training script too.
+A training script uses `heturun.fit`, `heturun.Pipeline` or `heturun.Trainer`. Or it passes its command line to
+`parse_resnet` or `parse_bert`, and usually calls `train` or `run_recipe`. The source is parsed and never run: an
+unknown program could start real work. Calls into modules beside the script are followed, so
+`from train_resnet import main; main()` is a training script too.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from pipeline.errors import UserError
 
 TASK_OF_PARSER = {"parse_resnet": "resnet", "parse_bert": "bert"}
 API_CALLS = frozenset({"heturun.fit", "heturun.Pipeline"})
+TRAINERS = frozenset({"heturun.Trainer", "heturun.Seq2SeqTrainer", "heturun.adapt_trainer"})
 NOT_OPTIONS = ("model", "data", "val", "loss", "count", "collate", "scheduler", "argv")  # keywords of those calls
 MAX_SOURCE_BYTES = 1_000_000  # larger files on a command line are data
 
@@ -32,12 +33,14 @@ class TrainingScript(NamedTuple):
         path: its source file.
         tasks: the tasks whose options it parses, "resnet", "bert" or "fit".
         calls_train: whether it calls `train` or the API, which only estimates memory under --dry-run.
+        uses_trainer: whether it trains through transformers' Trainer, whose arguments fill its command line.
     """
 
     position: int
     path: Path
     tasks: frozenset[str]
     calls_train: bool
+    uses_trainer: bool = False
 
 
 def find_training_script(command: Sequence[str], directory: Path) -> TrainingScript | None:
@@ -53,9 +56,19 @@ def find_training_script(command: Sequence[str], directory: Path) -> TrainingScr
                 name.startswith(("pipeline.", "heturun.")) and name.endswith((".train", ".run_recipe")) for name in used
             )
             return TrainingScript(position, path, tasks, calls_train)
-        if used & API_CALLS:
-            return TrainingScript(position, path, frozenset({FIT}), calls_train=True)
+        if used & (API_CALLS | TRAINERS):
+            return TrainingScript(position, path, frozenset({FIT}), calls_train=True, uses_trainer=not used & API_CALLS)
     return None
+
+
+def declared_flags(path: Path) -> set[str]:
+    """Return the flags that a script defines itself: by `add_argument`, or as the fields of a dataclass."""
+    nodes = list(ast.walk(_parse(path) or ast.Module([], [])))
+    calls = (node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("add_argument"))
+    classes = (node for node in nodes if isinstance(node, ast.ClassDef) and node.decorator_list)
+    fields = (each.target for node in classes for each in node.body if isinstance(each, ast.AnnAssign))
+    names = (each.value for call in calls for each in call.args if isinstance(each, ast.Constant))
+    return {*map(str, names), *(option(ast.unparse(field)) for field in fields)}
 
 
 class ApiCall(NamedTuple):
@@ -81,6 +94,9 @@ def read_api_call(path: Path) -> ApiCall:
     calls = (node for node in ast.walk(tree) if isinstance(node, ast.Call))
     call = next((node for node in calls if _resolved(node.func, imports) in API_CALLS), None)
     if call is None:
+        script = find_training_script([str(path)], Path())
+        if script is not None and script.uses_trainer:
+            return ApiCall({}, ["batch_size"], has_own_flags=True, reads_command_line=False)
         return ApiCall({}, ["**"], has_own_flags=True, reads_command_line=True)
     given = {each.arg or "**": each.value for each in call.keywords}
     keywords, unknown = {}, []
@@ -137,18 +153,18 @@ def explain_unrecognised(path: Path) -> str:
     if _parse(path) is None:
         return f"{path} cannot be read as Python; run it to see the error"
     return (
-        f"{path} is not a heturun training script: it must call heturun.fit or heturun.Pipeline, or pass sys.argv to "
-        "parse_resnet or parse_bert, as train_resnet.py does"
+        f"{path} is not a heturun training script: it must call heturun.fit or heturun.Pipeline, use heturun.Trainer, "
+        "or pass sys.argv to parse_resnet or parse_bert, as train_resnet.py does"
     )
 
 
 def _used_names(path: Path, function: str | None, visited: set[tuple[Path, str | None]]) -> Iterator[str]:
-    """Yield the dotted names that a file, or one function of it, uses; imports are resolved and calls followed."""
+    """Yield the dotted names that a file, or a function or class of it, uses; imports and calls are followed."""
     tree = None if (path, function) in visited else _parse(path)
     visited.add((path, function))
     if tree is None:
         return
-    functions = {node.name: node for node in tree.body if isinstance(node, ast.FunctionDef)}
+    functions = {node.name: node for node in tree.body if isinstance(node, ast.FunctionDef | ast.ClassDef)}
     scope = tree if function is None else functions.get(function)
     if scope is None:
         return

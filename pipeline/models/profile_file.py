@@ -208,6 +208,7 @@ class ProfiledData:
         dtypes: the dtype of each input, such as "float32".
         places: the number of parallel text streams for a stateful language model, else 0.
         tied: the tied parameters of a model that the settings alone cannot rebuild; None for any other model.
+        batch_size: that of a pipeline, which a script may compute.
     """
 
     dtypes: tuple[str, ...]
@@ -215,6 +216,7 @@ class ProfiledData:
     vocab_size: int | None = None
     places: int = 0
     tied: tuple[TiedSize, ...] | None = None
+    batch_size: int | None = None
 
 
 @dataclass(frozen=True)
@@ -465,7 +467,8 @@ def _read_data(given: JsonFields, num_inputs: int) -> ProfiledData:
         raise given.error(f"{len(dtypes)} dtypes for {num_inputs} inputs")
     places = given.optional_count("places") or 0
     tied = tuple(map(_read_tied, given.array("tied"))) if "tied" in given else None
-    return ProfiledData(dtypes, given.optional_count("num_classes"), given.optional_count("vocab_size"), places, tied)
+    num_classes, vocab_size, batch_size = map(given.optional_count, ("num_classes", "vocab_size", "batch_size"))
+    return ProfiledData(dtypes, num_classes, vocab_size, places, tied, batch_size)
 
 
 def _read_tied(raw: Any) -> TiedSize:

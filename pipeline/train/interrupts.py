@@ -18,7 +18,8 @@ from time import monotonic
 from typing import NamedTuple
 
 from pipeline.cluster.json_collectives import gather_values
-from pipeline.cluster.signals import current_watch
+from pipeline.cluster.signals import SignalWatch, current_watch
+from pipeline.cluster.world import World
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.errors import Preempted
 from pipeline.replicas.collectives import Collectives
@@ -48,6 +49,17 @@ class Decision(NamedTuple):
     leaving: frozenset[int] = frozenset()
     whole_job: bool = False
     unvalidated: bool = False
+
+
+def signal_votes(watch: SignalWatch, world: World, *, elastic: bool, team: int = 1) -> dict[str, float]:
+    """Return this rank's votes; none unless it has received a signal."""
+    if not watch.number:
+        return {}
+    first = world.pipeline - world.pipeline % team  # a team trains, and leaves, together
+    keys = [f"{SIGNAL}{watch.number}", *(f"{LEAVES}{each}" for each in range(first, first + team))]
+    if watch.whole_job or world.identity.threads or not elastic:
+        keys.append(WHOLE_JOB)
+    return dict.fromkeys(keys, 1.0)
 
 
 def decide(votes: Mapping[str, float], *, live: int, min_replicas: int) -> Decision:
@@ -140,22 +152,13 @@ class Interrupts:
             return Decision()
         self._due_at = inf  # a checkpoint follows, and restarts the clock
         unvalidated = {} if validated else {UNVALIDATED: 1.0}
-        mine = {**self._signal_votes(), **unvalidated}
+        mine = signal_votes(self._watch, self._world, elastic=self._collectives.is_elastic, team=self._settings.team)
+        mine |= unvalidated
         if isinstance(self._replicas, ElasticReplicas):
             votes = self._replicas.vote(mine) or unvalidated  # without an answer, only what all stages know counts
         else:
             votes = self._collectives.sum_over_all(mine)
         return decide(votes, live=live, min_replicas=self._settings.min_replicas or 1)
-
-    def _signal_votes(self) -> dict[str, float]:
-        world, watch, team = self._world, self._watch, self._settings.team
-        if not watch.number:
-            return {}
-        first = world.pipeline - world.pipeline % team  # a team trains, and leaves, together
-        keys = [f"{SIGNAL}{watch.number}", *(f"{LEAVES}{each}" for each in range(first, first + team))]
-        if watch.whole_job or world.identity.threads or not self._collectives.is_elastic:
-            keys.append(WHOLE_JOB)
-        return dict.fromkeys(keys, 1.0)
 
     def act(self, decision: Decision, *, updates: int) -> None:
         """Carry out a decision after the checkpoint.

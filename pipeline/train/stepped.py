@@ -151,6 +151,7 @@ class SteppedTrainer(Worker):
         steps: the job's steps before the current pass, plus this pipeline's in it.
         position: where in the data the next pass begins.
         least_samples: the smallest micro-batch that the model accepts.
+        max_microbatches: of a step; random numbers are keyed by it.
     """
 
     segments: OpenSegments
@@ -165,7 +166,7 @@ class SteppedTrainer(Worker):
         self.steps, self.position = 0, START_OF_DATA
         self._steps_before_pass, self._is_in_pass = 0, False
         self._trained = 0  # the batch of the pass at which a checkpoint continues
-        self._next_microbatch = 0
+        self._next_microbatch, self.max_microbatches, self._has_own_segment = 0, plan.microbatches, False
         self._is_averaged = True  # whether static replicas have the same running statistics
         self._checked_lengths = {plan.microbatches}
 
@@ -252,6 +253,22 @@ class SteppedTrainer(Worker):
             planned.sampler.position(planned.stop) if within_epoch else DataPosition(self.position.epoch + 1)
         )
 
+    def begin_own_batches(self) -> None:
+        """Before a step on the caller's own batch, give elastic replicas a segment, in which none is dispatched."""
+        if self.collectives.is_elastic and not self._has_own_segment:
+            self.segments.add(0, 0, steps=self.steps)
+            self.replicas.mixer.step, self._has_own_segment = self.steps, True
+            self.assignment = self.replicas.begin_segment()
+
+    def end_own_batches(self) -> None:
+        """End that segment, if there is one, and average the replicas' weights."""
+        if self._has_own_segment:
+            self.assignment.batch_indices.batch_index(self.assignment.first)  # learns that the segment has ended
+            self.transport.flush()
+            self.replicas.final_sync()
+            self.replicas.next_segment()
+            self._has_own_segment = False
+
     def average_statistics(self) -> None:
         """Give static replicas the same buffers, if there was a step since the last time."""
         if not self._is_averaged and not self.collectives.is_elastic:
@@ -292,7 +309,7 @@ class SteppedTrainer(Worker):
         if parts not in self._checked_lengths:
             validate(self.plan.schedule, spec, parts)
             self._checked_lengths.add(parts)
-        name = (self.steps * self.world.num_pipelines + self.world.pipeline) * self.plan.microbatches
+        name = (self.steps * self.world.num_pipelines + self.world.pipeline) * self.max_microbatches
         self.stage.name_of = lambda microbatch: name + microbatch - first
         targets: Iterator[tuple[int, Tensors]] = ((number, (each,)) for number, each in enumerate(weights, first))
         self.hooks.inputs = InputSupply(enumerate(inputs, first))

@@ -115,6 +115,12 @@ def _resumable(plan: ProcessPlan) -> tuple[str, str | None, bool]:
     if api_call is not None and (directory is not None or "checkpoint" in api_call.unknown):
         resumes = resumes or "resume" in api_call.unknown
         return command if resumes else f"--env {ADDED_ARGS}=--resume {command}", quoted, True
+    if plan.training_script is not None and plan.training_script.uses_trainer:
+        print(
+            "heturun: note: at its time limit the job saves and ends; submit it again with --resume_from_checkpoint",
+            file=sys.stderr,
+        )
+        return command, None, False
     if directory is None and (api_call is not None or plan.training_script is None):
         print(
             "heturun: warning: without --checkpoint DIR, the job saves nothing and ends at its time limit",

@@ -133,7 +133,10 @@ def device_passes(settings: Settings, task: Task, device: torch.device, host: st
     }  # all optional
     tied = tied_size(task.model) if settings.task == FIT or isinstance(task.model, CutModel) else None
     data = ProfiledData(
-        dtypes, **{name: int(value) for name, value in optional.items() if value is not None}, tied=tied
+        dtypes,
+        **{name: int(value) for name, value in optional.items() if value is not None},
+        tied=tied,
+        batch_size=settings.batch_size if settings.task == FIT else None,
     )
     return [DeviceCosts(conditions, tuple(costs), host, device_memory(device), data=data) for costs in passes]
 

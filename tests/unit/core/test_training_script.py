@@ -11,6 +11,9 @@ from pathlib import Path
 import pytest
 
 from heturun.__main__ import main
+from heturun.commands.run import planned
+from pipeline.cli import split_layout_flags
+from pipeline.core.options.flags import option
 from pipeline.core.training_script import find_training_script, script_task
 from pipeline.errors import UserError
 from tests.conftest import ROOT
@@ -39,7 +42,7 @@ def test_renamed_copies_of_released_scripts_are_recognised(release: str, task: s
     if shown.returncode:
         pytest.skip(f"needs the git history with release {release}")
     Path("old.py").write_bytes(shown.stdout)
-    assert find_training_script(["python3", "old.py"], Path()) == (1, Path("old.py"), {task}, True)
+    assert find_training_script(["python3", "old.py"], Path()) == (1, Path("old.py"), {task}, True, False)
 
 
 @pytest.mark.parametrize(
@@ -53,7 +56,13 @@ def test_renamed_copies_of_released_scripts_are_recognised(release: str, task: s
 )
 def test_wrappers_and_import_aliases_are_followed(source: str, task: str, calls_train: bool) -> None:
     Path("mine.py").write_text(source)
-    assert find_training_script(["python3", "-u", "mine.py"], Path()) == (2, Path("mine.py"), {task}, calls_train)
+    assert find_training_script(["python3", "-u", "mine.py"], Path()) == (
+        2,
+        Path("mine.py"),
+        {task},
+        calls_train,
+        False,
+    )
 
 
 @pytest.mark.parametrize(
@@ -117,3 +126,26 @@ def test_dry_run_skips_the_memory_check_for_other_programs_and_warns(capfd: pyte
     assert main(["-w", "2", "--dry-run", sys.executable, "train_resnet.py", "--placement", "2x1"]) == 0
     assert "memory was not checked" in capfd.readouterr().err
     assert not Path("started").exists()
+
+
+def test_the_launcher_takes_only_its_own_flags_from_a_trainer_script(monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("mine.py").write_text("from heturun import Trainer\nclass Mine(Trainer): ...\n")
+    Path("run.py").write_text("from mine import Mine\nparser.add_argument('--profile')\nMine().train()\n")
+    Path("fits.py").write_text("import heturun\nheturun.fit(model, data)\n")
+    monkeypatch.setenv("HETURUN_ARGS", "--recompute")
+    ours = ["--placement", "2x2", "--local-sgd", "--batch-size", "6,2", "--local-steps=2"]
+    others = ["--seed", "1", "--learning-rate", "1e-4", "--do_train", "--profile", "x", "--batch-size", "8", "--tf32"]
+    _, plan = planned(["-w", "4", "python3", "run.py", *others[:5], *ours, *others[5:]])
+    assert plan.command == ("python3", "run.py", *others)
+    assert plan.env["HETURUN_ARGS"] == " ".join(["--recompute", *ours])
+    assert len(plan.pipelines()) == 2 and plan.default_min_replicas == 1
+    assert planned(["-w", "4", "python3", "fits.py", *ours])[1].command == ("python3", "fits.py", *ours)
+
+
+def test_no_name_of_training_arguments_is_taken() -> None:
+    import dataclasses
+
+    from transformers import Seq2SeqTrainingArguments
+
+    flags = [option(field.name) for field in dataclasses.fields(Seq2SeqTrainingArguments)]
+    assert split_layout_flags(flags) == ([], flags)

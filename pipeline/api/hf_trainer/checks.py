@@ -1,0 +1,155 @@
+"""What `heturun.Trainer` refuses: a changed transformers, and arguments and subclasses that it cannot honour."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import transformers
+
+from pipeline.api.options import Options
+from pipeline.core.options.flags import option
+from pipeline.errors import UserError
+from pipeline.sync.config import selecting_option
+
+TESTED_VERSIONS = "5.27"  # of transformers
+RELIED_ON = {  # the methods of transformers.Trainer that are overridden or called -> their parameters
+    "compute_loss": "model inputs return_outputs num_items_in_batch",
+    "training_step": "model inputs num_items_in_batch",
+    "get_total_train_batch_size": "args",
+    "_get_num_items_in_batch": "batch_samples device",
+    "_prepare_inputs": "inputs",
+    "_move_model_to_device": "model device",
+    "_maybe_log_save_evaluate": "tr_loss grad_norm model trial epoch ignore_keys_for_eval start_time learning_rate",
+    "_save": "output_dir state_dict",
+    "_save_checkpoint": "model trial",
+    "_save_optimizer_and_scheduler": "output_dir",
+    "_save_rng_state": "output_dir",
+    "_load_best_model": "",
+    "_load_from_checkpoint": "resume_from_checkpoint model",
+    "_load_optimizer_and_scheduler": "checkpoint",
+}
+MUST_CALL_SUPER = (  # an override of these would bypass the pipeline otherwise
+    *("train", "_inner_training_loop", "_run_epoch", "training_step", "_maybe_log_save_evaluate"),
+    *("_clip_grad_norm", "_get_grad_norm", "_wrap_model", "_save_optimizer_and_scheduler", "_load_best_model"),
+)
+TRL_TRAINERS = ("SFTTrainer", "DPOTrainer", "RewardTrainer")
+
+_SHARDS = "heturun splits the model into stages instead"
+_OWN_GROUPS = "heturun connects and averages the pipelines itself"
+_NEEDS_OFF = {  # argument -> why it must not be set
+    "deepspeed": _SHARDS,
+    "deepspeed_plugin": _SHARDS,
+    "fsdp": _SHARDS,
+    "parallelism_config": _SHARDS,
+    "ddp_backend": _OWN_GROUPS,
+    "ddp_bucket_cap_mb": _OWN_GROUPS,
+    "ddp_static_graph": _OWN_GROUPS,
+    "auto_find_batch_size": "one stage cannot start again alone, and heturun chooses micro-batches that fit",
+    "fp16_full_eval": "a stage's weights keep their precision",
+    "bf16_full_eval": "a stage's weights keep their precision",
+    "save_on_each_node": "the stages write one checkpoint together, to a shared file system",
+    "torch_compile_mode": "stages are compiled with the defaults of torch.compile",
+    "debug": "its hooks read the weights of all layers",
+    "activation_offloading": "it expects each backward right after its forward",
+}
+_NEEDS_ON = {
+    "average_tokens_across_devices": "the loss is always a mean over the global batch",
+    "ddp_broadcast_buffers": _OWN_GROUPS,
+    "dataloader_in_order": "all ranks must get their batches in the same order",
+}
+_FROM_ARGUMENTS = {  # option of heturun -> the argument that takes its place
+    "epochs": "num_train_epochs",
+    "max_steps": "max_steps",
+    "accumulate": "gradient_accumulation_steps",
+    "learning_rate": "learning_rate",
+    "checkpoint": "output_dir",
+    "resume": "resume_from_checkpoint",
+}
+
+
+def check_transformers() -> None:
+    """Raise `UserError` unless the installed Trainer has the methods that are relied on, and still calls them."""
+    methods = [inspect.unwrap(each) for each in vars(transformers.Trainer).values() if inspect.isfunction(each)]
+    called = {name for method in methods for name in method.__code__.co_names}
+    for name, parameters in RELIED_ON.items():
+        method = getattr(transformers.Trainer, name, None)
+        if method is None or name not in called or list(inspect.signature(method).parameters)[1:] != parameters.split():
+            raise UserError(
+                f"Trainer.{name} has changed in transformers {transformers.__version__}, and heturun.Trainer relies on "
+                f"it; install a tested version ({TESTED_VERSIONS}), or use heturun.fit"
+            )
+
+
+def check_class(kind: type, adapter: type) -> None:
+    """Raise `UserError` if a subclass of Trainer trains in a way that would bypass the methods of `adapter`."""
+    own = [each for each in kind.__mro__ if each not in adapter.__mro__]
+    remedy = "put the change into compute_loss, or train with transformers' own class"
+    of_trl = [each.__name__ for each in own if each.__module__.startswith("trl.") and "__init__" in vars(each)]
+    if of_trl and not of_trl[0].startswith("_") and of_trl[0] not in TRL_TRAINERS:
+        raise UserError(
+            f"TRL's {of_trl[0]} is not supported: it generates, or runs further models, in a training step of its own, "
+            f"which the pipeline would bypass; of TRL's trainers, {', '.join(TRL_TRAINERS)} work"
+        )
+    for base, name in ((base, name) for base in own for name in MUST_CALL_SUPER if name in vars(base)):
+        used = getattr(getattr(inspect.unwrap(vars(base)[name]), "__code__", None), "co_names", (name,))
+        if name not in used or {"backward", "grad"} & set(used):
+            how = "uses the gradients" if name in used else f"does not call super().{name}"
+            raise UserError(f"{base.__name__}.{name} {how}, and the pipeline makes the whole step at once; {remedy}")
+
+
+def check_arguments(args: Any) -> None:
+    """Raise `UserError` if `TrainingArguments` ask for something that a pipeline cannot do."""
+    refused = [(name, why) for name, why in _NEEDS_OFF.items() if getattr(args, name, None)]
+    refused += [(name, why) for name, why in _NEEDS_ON.items() if getattr(args, name, None) is False]
+    problems = [(f"{name}={getattr(args, name)}", why) for name, why in refused]
+    for name in ("split_batches", "dispatch_batches"):
+        if getattr(args.accelerator_config, name):
+            problems.append((f"{name}=True in accelerator_config", "every rank reads the global batch"))
+    optim = getattr(args.optim, "value", args.optim)
+    if "lomo" in optim or "layerwise" in optim:
+        problems.append((f"optim={optim}", "it updates the weights during the backward pass"))
+    if args.torch_compile and args.torch_compile_backend != "inductor":
+        problems.append((f"torch_compile_backend={args.torch_compile_backend}", _NEEDS_OFF["torch_compile_mode"]))
+    if args.mixed_precision not in ("no", "fp16", "bf16"):
+        problems.append((f"mixed precision {args.mixed_precision}", "stages compute in fp32, bf16 or fp16"))
+    for what, why in problems:
+        raise UserError(f"{what:.80} does not work with heturun.Trainer: {why}; leave it out")
+
+
+def check_options(options: Options) -> None:
+    """Raise `UserError` if a flag of heturun does not fit the loop of Trainer."""
+    synchroniser = options.settings.synchroniser
+    if synchroniser not in ("allreduce", "local_sgd"):
+        what = "partial reduce" if synchroniser == "preduce" else synchroniser
+        raise UserError(
+            f"{selecting_option(synchroniser)}: {what} does not work with heturun.Trainer, whose loop has all "
+            "pipelines make the same steps; choose all-reduce or --local-sgd, or use heturun.fit"
+        )
+    for name in _FROM_ARGUMENTS.keys() & options.flags.keys():
+        raise UserError(f"{option(name)} has no effect on heturun.Trainer; set the argument {_FROM_ARGUMENTS[name]}")
+
+
+def check_callbacks(callbacks: Iterable[Any]) -> None:
+    """Raise `UserError` if a callback expects to run between the backward pass and the optimiser's step."""
+    for callback in callbacks:
+        if type(callback).on_pre_optimizer_step is not transformers.TrainerCallback.on_pre_optimizer_step:
+            raise UserError(
+                f"{type(callback).__name__}.on_pre_optimizer_step would run after the update, since the pipeline makes "
+                "the whole step at once; use on_step_begin, on_step_end or optimizer.register_step_pre_hook"
+            )
+
+
+def options_of(args: Any) -> Mapping[str, Any]:
+    """Return the options of `heturun.Pipeline` that `TrainingArguments` stand for."""
+    return {
+        "batch_size": args.per_device_train_batch_size,
+        "seed": args.seed,
+        "amp": None if args.mixed_precision == "no" else args.mixed_precision,
+        "clip_grad_norm": args.max_grad_norm if args.max_grad_norm > 0 else 1e30,  # the norm is logged in any case
+        "device": "cpu" if args.use_cpu else None,
+        "tf32": args.tf32,
+        "compile": args.torch_compile,
+        "timeout": None if args.ddp_timeout == transformers.TrainingArguments.ddp_timeout else args.ddp_timeout,
+    }

@@ -1,0 +1,309 @@
+"""The `Pipeline` under a Trainer: steps on Trainer's global batches, the model's methods, and agreement among ranks."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from dataclasses import replace
+from functools import partial, wraps
+from typing import Any, ClassVar, NamedTuple
+
+import torch
+from accelerate.utils import convert_to_fp32
+from torch import nn
+from torch.optim import Optimizer
+from typing_extensions import override
+
+from pipeline.api.fit import describe_batch
+from pipeline.api.generation import Generation
+from pipeline.api.hf_trainer.batches import Division, GlobalBatch, find_count, microbatch, shares
+from pipeline.api.hf_trainer.loss import TrainerLoss
+from pipeline.api.lockstep import checksum
+from pipeline.api.loop import Pipeline
+from pipeline.api.options import Options
+from pipeline.api.own_module import replaced
+from pipeline.cluster.signals import current_watch
+from pipeline.cluster.world import World
+from pipeline.core.log import STDOUT, get_logger, logging_rank, muted
+from pipeline.datasets.counting import Count
+from pipeline.datasets.user_batches import prepare_own_batches
+from pipeline.errors import PeerLost, Preempted, TooFewReplicas, UserError
+from pipeline.models.replay.released import Released
+from pipeline.models.tensor_access import tensors_in
+from pipeline.replicas.elastic import ElasticReplicas
+from pipeline.replicas.elastic_collectives import ElasticCollectives
+from pipeline.train.interrupts import Decision, decide, signal_votes
+from pipeline.train.plan import AMP
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+_LEFT_OUT, _MEAN, _BATCH, _LIVE = "left out ", "mean ", "batch ", "live "  # prefixes of what the ranks add up
+_CHECKED_ELEMENTS = 1 << 16
+
+
+class Step(NamedTuple):
+    """The batches of one update, and how Trainer combines their losses; see `Division.microbatches`."""
+
+    batches: Sequence[GlobalBatch]
+    items: Any
+    is_scaled: bool
+
+
+class TrainerJob(Pipeline):
+    """One rank of a Trainer's job. Once it has started, the model's public methods run through the stages.
+
+    Attributes:
+        live: the pipelines that have made the last step.
+        was_skipped: whether that step was left out after an overflow.
+    """
+
+    _running: ClassVar[list[TrainerJob]] = []  # a process has one process group, and so one running job
+
+    def __init__(
+        self, model: nn.Module, optimizer: Optimizer, loss: TrainerLoss, world: World, options: Mapping[str, Any]
+    ) -> None:
+        if any(isinstance(each, Released) for each in model.parameters()):
+            raise UserError(
+                "an earlier Trainer has split this model into stages; keep using that one, or call its save_model and "
+                "load the model from there"
+            )
+        self.model, self.optimizer, self.loss, self.world = model, optimizer, loss, world
+        self.live, self.was_skipped = list(range(world.num_pipelines)), False
+        self._methods, self._depth = ExitStack(), 0  # restores the model's methods; how many calls are under way
+        self._has_warned = set[str]()
+        with muted():
+            super().__init__(model, optimizer, loss=loss, count=lambda batch: batch["weight"], argv=[], **options)
+
+    @override
+    def _join_job(self, options: Options) -> World:
+        return self.world
+
+    @property
+    def is_started(self) -> bool:
+        return self._started is not None
+
+    @property
+    def is_split(self) -> bool:
+        return self.is_started and self.world.num_stages > 1
+
+    @property
+    def is_closed(self) -> bool:
+        return self._is_closed
+
+    # --- training
+
+    def start(self, batch: GlobalBatch, count_items: Callable[[Any], Any], accumulate: int) -> None:
+        """Cut the model on a batch, and find out how batches can be divided. `count_items` is Trainer's."""
+        while self._running:
+            self._running.pop().close()
+        world, settings = self.world, self.settings
+        with self.loss.undoing_records(), self._call():
+            logger.info(describe_batch(self.model, replace(settings, accumulate=accumulate), world))
+            counts, found = list[Count | None]([None]), 0 if batch.is_divisible else None
+            if batch.is_divisible and self.loss.has_labels:
+                counts, found = find_count(self.model, self.loss, batch, count_items, world.device)
+            has_other_rows = not batch.is_divisible or batch.size > settings.global_batch_size(world.num_pipelines)
+            if found is None and has_other_rows and world.num_pipelines > 1:
+                raise UserError(
+                    "the batches have no row per sample, so they cannot be divided among the pipelines; let the loader "
+                    "use the trainer's data_collator, or use one pipeline"
+                )
+            example = batch.example(counts[0])
+            first = [microbatch(example, items=count_items(example))]
+            self._start(
+                prepare_own_batches(self.model, first, loss=self.loss, count=self._count, conditions=self._conditions)
+            )
+            trainer = self._rank.trainer
+            if not hasattr(self.model, "generate"):
+                self._rank.generation = Generation(self.model, trainer, for_forward=True)
+            found, planned = trainer.collectives.reference_value(found), trainer.plan.microbatches
+            parts = planned if found is not None or settings.microbatches else 1
+            self._division = Division(counts[found or 0], parts, trainer.least_samples)
+            trainer.max_microbatches = planned * accumulate
+            if found is None and planned * world.num_pipelines > 1:
+                logger.warning(_not_a_mean(world, is_split=parts > 1))
+        self._running.append(self)
+
+    def update(self, step: Step) -> float:
+        """Make one update, and return the loss of the global batches; the same on all ranks."""
+        with self.loss.undoing_records(), self._call():
+            rank, trainer = self._rank, self._rank.trainer
+            sizes = [self.settings.batch_size_of(each) * (each in self.live) for each in range(self.num_pipelines)]
+            growth = -(-self.settings.global_batch_size(self.num_pipelines) // sum(sizes))  # after a pipeline is lost
+            parts = replace(self._division, parts=self._division.parts * growth).microbatches(
+                step.batches,
+                lambda size: shares(range(size), sizes)[self.pipeline],
+                items=step.items,
+                is_scaled=step.is_scaled,
+            )
+            inputs, weights = zip(*rank.data.weigh(parts), strict=True)
+            rank.before_step()
+            skipped = trainer.stage.skipped_updates
+            trainer.begin_own_batches()
+            means = trainer.step(inputs, weights)
+            self.was_skipped = trainer.stage.skipped_updates > skipped
+        means = self._share_step(means, sum(float(part["weight"]) for part, _ in parts), step)
+        self.loss.record(means, [batch.inputs for batch in step.batches])
+        return means["loss"]
+
+    def _share_step(self, means: Mapping[str, float], weight: float, step: Step) -> dict[str, float]:
+        """Return the means over all pipelines, and learn which are live and what `compute_loss` has recorded."""
+        own = {_LEFT_OUT + name: 1.0 for name in self.loss.left_out}
+        if self.stage == 0:
+            crc = checksum(tensors_in(step.batches[0].inputs), limit=_CHECKED_ELEMENTS)
+            own |= {"weight": weight, f"{_BATCH}{crc}": 1.0, f"{_LIVE}{self.pipeline}": 1.0}
+            own |= {_MEAN + name: value * weight if weight else 0.0 for name, value in means.items()}
+        total = self._add_up(own)
+        self.live = [int(each) for each in _named(total, _LIVE)]
+        self.loss.left_out |= set(_named(total, _LEFT_OUT))
+        if self.loss.left_out:
+            names = ", ".join(f"self.{name}" for name in sorted(self.loss.left_out))
+            self._warn_once(
+                f"what compute_loss records in training ({names}) is undone, and left out of the log with all else "
+                "that the subclass's log() adds, since it runs on parts of a batch and ends on the last stage only"
+            )
+        if len(_named(total, _BATCH)) > 1:
+            self._warn_once(
+                "the pipelines have loaded different global batches, so an epoch may repeat some samples and miss "
+                "others; call transformers.set_seed before the data are split or shuffled"
+            )
+        return {name: value / (total["weight"] or 1.0) for name, value in _named(total, _MEAN).items()}
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._has_warned:
+            self._has_warned.add(text)
+            with logging_rank(0 if self.is_main else -1):
+                logger.warning(f"warning: {text}")
+
+    # --- agreement
+
+    def _add_up(self, values: Mapping[str, float]) -> dict[str, float]:
+        collectives = self._rank.trainer.collectives
+        total = collectives.sum_over_all(dict(values))
+        if isinstance(collectives, ElasticCollectives):
+            client = collectives.elastic_group.client
+            if client.fenced or client.failure is not None:  # `total` is then this rank's alone
+                self._has_failed = True
+                raise client.failure or PeerLost(
+                    f"pipeline {self.pipeline} was declared lost, and cannot rejoin a Trainer"
+                )
+        return total
+
+    def vote(self, wishes: Mapping[str, bool]) -> tuple[set[str], Decision]:
+        """Return what any rank wishes, and what follows from the signals that ranks have received; also a barrier."""
+        with self._call():
+            self._rank.agree("step")
+            own = {name: 1.0 for name, is_wished in wishes.items() if is_wished}
+            total = self._add_up(
+                own | signal_votes(current_watch(), self.world, elastic=self._rank.trainer.collectives.is_elastic)
+            )
+        return total.keys() & wishes.keys(), decide(
+            total, live=len(self.live), min_replicas=self.settings.min_replicas or 1
+        )
+
+    def reference(self, value: Any) -> Any:
+        """Return one rank's JSON value, the same on all."""
+        with self._call():
+            self._rank.agree("evaluate")
+            return self._rank.trainer.collectives.reference_value(value)
+
+    def synchronise(self) -> None:
+        """Give all pipelines the same weights and statistics, which under local SGD they do not have in general."""
+        with self._call():
+            self._rank.agree("evaluate or pipe.save")
+            self._rank.trainer.end_own_batches()
+
+    def stop(self, decision: Decision, step: int) -> None:
+        """Leave the job after the checkpoint that a signal has asked for, if this pipeline is to.
+
+        Raises:
+            Preempted: it is.
+        """
+        if not decision.whole_job and self.pipeline not in decision.leaving:
+            self.live = [each for each in self.live if each not in decision.leaving]
+            return
+        if self.is_main if decision.whole_job else self.stage == 0:
+            who = "the job stops" if decision.whole_job else f"pipeline {self.pipeline} leaves the job"
+            with logging_rank(0):
+                logger.warning(f"{signal.Signals(decision.number).name}: {who} after {step} steps", extra=STDOUT)
+        replicas = self._rank.trainer.replicas
+        if isinstance(replicas, ElasticReplicas) and not decision.whole_job:
+            replicas.leave()
+        else:
+            with suppress(PeerLost, TooFewReplicas):  # the checkpoint is complete, whoever goes away now
+                self.close()
+        self._has_failed = True
+        raise Preempted(decision.number, whole_job=decision.whole_job)
+
+    # --- the model's methods
+
+    @override
+    @contextmanager
+    def _call(self) -> Iterator[None]:
+        if self._is_closed:
+            raise UserError("this Trainer's job has ended, by end() or because another has begun; use it before that")
+        with self._own_methods(), super()._call():
+            yield
+
+    @contextmanager
+    def _own_methods(self) -> Iterator[None]:
+        """Give the model its own methods in the body, and afterwards those that run through the stages."""
+        self._methods.close()
+        self._depth += 1
+        try:
+            yield
+        finally:
+            self._depth -= 1
+            if not self._depth and self.is_started and not self._is_closed:
+                self._replace_methods()
+
+    def _replace_methods(self) -> None:
+        methods: dict[str, Callable[..., Any]] = (
+            {"forward": self._forward} if self.is_split or AMP[self.settings.amp] else {}
+        )
+        methods |= {"generate": self._generate, "save_pretrained": self._save_pretrained} if self.is_split else {}
+        own = {name: getattr(self.model, name) for name in methods if hasattr(self.model, name)}
+        wrapped = {name: wraps(method)(partial(methods[name], method)) for name, method in own.items()}
+        self._methods.enter_context(replaced(self.model, **wrapped))
+
+    def _autocast(self) -> AbstractContextManager[Any]:
+        dtype = AMP[self.settings.amp]
+        return torch.autocast(self.world.device.type, dtype=dtype, enabled=dtype is not None)
+
+    def _forward(self, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        with self._own_methods(), self._autocast():
+            if self.is_split:
+                result = self._rank.generation(args, kwargs, join_export=self._join_export, method=forward)
+            else:
+                result = forward(*args, **kwargs)
+        return convert_to_fp32(result) if AMP[self.settings.amp] else result
+
+    def _generate(self, _: object, /, *args: Any, **kwargs: Any) -> Any:
+        with self._own_methods(), self._autocast():
+            return self.generate(*args, **kwargs)
+
+    def _save_pretrained(self, _: object, /, save_directory: Any, is_main_process: bool = True, **options: Any) -> None:
+        if given := [name for name, value in options.items() if value is not None and name != "safe_serialization"]:
+            raise UserError(f"save_pretrained({given[0]}=) of a model that is split into stages; leave it out")
+        self.export(save_directory, processing_class=False)
+
+    @override
+    def close(self) -> None:
+        super().close()
+        if not self.is_split:  # a split model keeps them, and with them its way to generate
+            self._methods.close()
+
+
+def _named(total: Mapping[str, float], prefix: str) -> dict[str, float]:
+    return {key.removeprefix(prefix): value for key, value in total.items() if key.startswith(prefix)}
+
+
+def _not_a_mean(world: World, *, is_split: bool) -> str:
+    effects = [
+        "it is averaged over --microbatches nevertheless"
+        if is_split
+        else "so each pipeline runs its share of a batch as one micro-batch, unless you give --microbatches"
+    ]
+    effects += ["as under DDP, it differs from the loss of the global batch"] * (world.num_pipelines > 1)
+    return f"warning: the loss of a batch is not a mean over its labels or samples; {'; '.join(effects)}"

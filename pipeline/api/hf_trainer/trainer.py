@@ -1,0 +1,404 @@
+"""`heturun.Trainer`, `heturun.Seq2SeqTrainer` and `heturun.adapt_trainer`; all overrides of transformers are here.
+
+Every rank runs Trainer's own loop, as a single process would on the global batch. `training_step` collects the batches
+of an update and hands them to the pipeline, which also clips and steps the optimiser. Evaluation is Trainer's own code
+on a model whose `forward` and `generate` run through the stages.
+
+The class stands between a subclass and `transformers.Trainer`, so overrides that call `super()` reach it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, NoReturn, TypeVar
+
+import torch
+import transformers
+from accelerate.optimizer import AcceleratedOptimizer
+from accelerate.utils.memory import clear_device_cache
+from torch import Tensor, nn
+from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME, TRAINER_STATE_NAME, TRAINING_ARGS_NAME
+from typing_extensions import override
+
+from pipeline.api.hf_trainer import checks
+from pipeline.api.hf_trainer.batches import GlobalBatch, KeepingCollator
+from pipeline.api.hf_trainer.job import Step, TrainerJob
+from pipeline.api.hf_trainer.loss import TrainerLoss
+from pipeline.api.job import join_job, report_uncaught_errors
+from pipeline.api.options import resolve_options
+from pipeline.api.own_module import replaced
+from pipeline.cluster.signals import current_watch, saving_on_signals
+from pipeline.cluster.world import World
+from pipeline.core import job_restart
+from pipeline.core.log import logging_rank
+from pipeline.errors import UserError
+from pipeline.models.global_rng import kept_generators
+from pipeline.train.interrupts import Decision
+from pipeline.train.startup import set_up_device
+
+T = TypeVar("T", bound=type)
+STATE_DIRECTORY = "heturun"  # in checkpoint-N: the stages' weights and optimiser state
+LAST_CHECKPOINT = "last checkpoint"  # the key under which the launcher learns of one
+_WISHES = ("should_log", "should_evaluate", "should_save", "should_epoch_stop", "should_training_stop")
+
+
+class Trainer(transformers.Trainer):
+    """`transformers.Trainer` on the stages and pipelines of a heturun job, or in one process. All ranks use it alike.
+
+    `per_device_train_batch_size` is the batch size of a pipeline.
+
+    Raises:
+        UserError: the arguments, the subclass or the version of transformers ask for what a pipeline cannot do.
+    """
+
+    args: Any
+    model: Any
+    state: Any
+    lr_scheduler: Any
+
+    def __init__(self, model: Any = None, args: Any = None, *more: Any, **named: Any) -> None:
+        report_uncaught_errors()
+        checks.check_transformers()
+        checks.check_class(type(self), Trainer)
+        args = transformers.TrainingArguments(output_dir="tmp_trainer") if args is None else args
+        before = set(vars(self))
+        self._job: TrainerJob | None = None
+        self._world = _join(args)
+        self._batches: list[GlobalBatch] = []  # of the current update
+        self.current_gradient_accumulation_steps = 1
+        with replaced(args, enable_jit_checkpoint=False):  # SIGTERM saves in any case
+            super().__init__(model, args, *more, **named)
+        self._inherited = set(vars(self)) - before
+        self._adapt_accelerator()
+        self.add_callback(_SaveOnSignal(self))
+
+    def _adapt_accelerator(self) -> None:
+        """Leave the model and the optimiser to the pipeline; other models, such as a reference, are still prepared."""
+        accelerator, prepare_model = self.accelerator, self.accelerator.prepare_model
+        accelerator.dataloader_config.dispatch_batches = False
+        accelerator.prepare_model = lambda model, *more, **named: (
+            model if model is self.model else prepare_model(model, *more, **named)
+        )
+        accelerator.prepare_optimizer = lambda optimizer, **_: _SteppedOptimizer(self)
+        accelerator.clip_grad_norm_ = lambda *_: self._running.grad_norm
+        accelerator.wait_for_everyone = lambda: self._running.vote({}) if self._is_started else None
+        accelerator.backward = self._refuse_own_step
+
+    def _refuse_own_step(self, *_: Any, **__: Any) -> NoReturn:
+        raise UserError(
+            f"{type(self).__name__} makes a training step of its own, which would bypass the pipeline; call "
+            "super().training_step once for each batch, and put the change into compute_loss"
+        )
+
+    # --- the job
+
+    @property
+    def _is_started(self) -> bool:
+        job = self._job
+        return job is not None and job.model is self.model and (job.is_split if job.is_closed else job.is_started)
+
+    @property
+    def _running(self) -> TrainerJob:
+        assert self._job is not None
+        return self._job
+
+    def _current_job(self) -> TrainerJob:
+        """Return the job of the present model and optimiser. One that has not started follows the arguments."""
+        if not self._is_started:
+            self._world = _join(self.args) if self._job is not None and self._job.is_started else self._world
+            self.create_optimizer()
+            loss = TrainerLoss(self, self._inherited)
+            self._job = TrainerJob(
+                self.model, _unwrapped(self.optimizer), loss, self._world, checks.options_of(self.args)
+            )
+            self._follow_main()
+        elif _unwrapped(self.optimizer) is not self._running.optimizer:
+            raise UserError("the trainer's optimiser was replaced after its first step or evaluation; set it before")
+        return self._running
+
+    def _follow_main(self) -> None:
+        """Make the job's main rank the process 0 of transformers; it changes if a pipeline is lost."""
+        state = self.args.distributed_state
+        state.process_index = 0 if self._running.is_main else self._world.rank or self._world.size
+        self.accelerator.state.process_index = state.process_index
+
+    def _start(self, batch: GlobalBatch) -> None:
+        job, device = self._running, self.args.device
+        job.start(
+            batch, lambda inputs: self._get_num_items_in_batch([inputs], device), self.args.gradient_accumulation_steps
+        )
+
+    def _ensure_started(self, loader: Any = None) -> TrainerJob:
+        """Start the job outside a training step: on a batch of the training data, or else of `loader`."""
+        job = self._job if self.is_in_train and self._job is not None else self._current_job()
+        if not job.is_started:
+            with kept_generators(self._world.device):
+                loader = (
+                    loader
+                    if self.train_dataset is None
+                    else self._global_loader(partial(type(self).get_train_dataloader, self))
+                )
+                batch = self._global_batch(next(iter(loader)))
+            job.loss.has_labels = self.train_dataset is not None or all(
+                name in batch.inputs for name in self.label_names or ["?"]
+            )
+            self._start(batch)
+        return job
+
+    def _global_batch(self, inputs: Any) -> GlobalBatch:
+        return GlobalBatch(inputs, self.data_collator, self._prepare_inputs)
+
+    def _global_loader(self, make_loader: Any) -> Any:
+        """Return the loader that a single process would have for the batches of all pipelines."""
+        size = self._running.settings.global_batch_size(self._world.num_pipelines)
+        with (
+            replaced(self.args, per_device_train_batch_size=size),
+            replaced(self.args.distributed_state, process_index=0),  # it seeds the loader's processes
+            replaced(self, _train_batch_size=size, data_collator=KeepingCollator(self.data_collator)),
+        ):
+            return make_loader()
+
+    @override
+    def _move_model_to_device(self, model: nn.Module, device: torch.device) -> None:
+        """Do nothing: each stage moves its own layers."""
+
+    @override
+    def end(self) -> None:
+        if self._job is not None:
+            self._job.close()
+
+    # --- training
+
+    @override
+    def train(self, resume_from_checkpoint: Any = None, *more: Any, **named: Any) -> Any:
+        checks.check_arguments(self.args)
+        checks.check_callbacks(self.callback_handler.callbacks)
+        make_loader, make_optimizer = self.get_train_dataloader, self.create_optimizer
+
+        def get_train_dataloader() -> Any:  # the loop's first call after `model_init`
+            with replaced(self, create_optimizer=make_optimizer):
+                self._current_job()
+            return self._global_loader(make_loader)
+
+        grace_s = resolve_options(checks.options_of(self.args), []).settings.grace_s
+        with (
+            saving_on_signals(grace_s, self._world.control),
+            replaced(self, get_train_dataloader=get_train_dataloader, create_optimizer=lambda *_: self.optimizer),
+        ):
+            result = super().train(_checkpoint_to_resume(resume_from_checkpoint, self.args.output_dir), *more, **named)
+            if self._is_started:
+                self._running.synchronise()
+        return result
+
+    @override
+    def hyperparameter_search(self, *more: Any, **named: Any) -> Any:
+        raise UserError("hyperparameter_search does not work with heturun.Trainer; start one job for each trial")
+
+    @override
+    def get_total_train_batch_size(self, args: Any) -> int:
+        settings = resolve_options(checks.options_of(args), []).settings
+        return int(settings.global_batch_size(self._world.num_pipelines) * args.gradient_accumulation_steps)
+
+    @override
+    def training_step(self, model: nn.Module, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
+        """Return 0 for all batches of an update but the last, and for that the loss of them all."""
+        job, batches = self._running, self._batches
+        model.train()
+        batches.append(self._global_batch(inputs))
+        if len(batches) > self.current_gradient_accumulation_steps:
+            self._refuse_own_step()
+        if len(batches) < self.current_gradient_accumulation_steps:
+            return torch.zeros((), device=self.args.device)
+        if not job.is_started:
+            self._start(batches[0])
+        if not current_watch().is_training:
+            current_watch().begin_training()
+        is_scaled = getattr(self, "loss_is_scaled_for_ga", None)
+        if is_scaled is None:
+            is_counted = self.model_accepts_loss_kwargs and num_items_in_batch is not None
+            is_scaled = is_counted or self.compute_loss_func is not None
+        loss = job.update(Step(batches, num_items_in_batch, is_scaled))
+        if job.loss.left_out:
+            vars(self)["log"] = partial(transformers.Trainer.log, self)
+        if self.args.torch_empty_cache_steps and self.state.global_step % self.args.torch_empty_cache_steps == 0:
+            clear_device_cache()
+        return torch.tensor(loss, device=self.args.device)
+
+    @override
+    def _maybe_log_save_evaluate(self, *more: Any, **named: Any) -> None:
+        """Let all ranks do what a callback has asked of any, and save and stop after a signal."""
+        self._batches.clear()
+        if not self._is_started:
+            return super()._maybe_log_save_evaluate(*more, **named)
+        control, decision = self.control, self._agree()
+        if decision.number:
+            control.should_evaluate = control.should_save = False
+        is_due = control.should_log or control.should_evaluate or control.should_save
+        super()._maybe_log_save_evaluate(*more, **named)
+        self._stop_if_signalled(self._agree() if is_due and not decision.number else decision)
+        if self.control.should_training_stop:
+            self._running.synchronise()
+
+    def _agree(self) -> Decision:
+        wished, decision = self._running.vote({name: getattr(self.control, name) for name in _WISHES})
+        vars(self.control).update(dict.fromkeys(wished, True))
+        self._follow_main()
+        return decision
+
+    def _stop_if_signalled(self, decision: Decision) -> None:
+        if decision.number:
+            self._save_checkpoint(self.model, None)
+            self.control = self.callback_handler.on_save(self.args, self.state, self.control)
+            self._running.stop(decision, self.state.global_step)
+
+    # --- evaluation
+
+    @override
+    def evaluation_loop(self, dataloader: Any, *more: Any, **named: Any) -> Any:
+        job = self._ensure_started(dataloader)
+        job.synchronise()
+        output: Any = super().evaluation_loop(dataloader, *more, **named)
+        numbers = {name: value for name, value in output.metrics.items() if isinstance(value, int | float)}
+        output.metrics.update(job.reference(numbers))  # devices may round differently, and all must decide alike
+        return output
+
+    # --- checkpoints
+
+    @override
+    def _save(self, output_dir: str | None = None, state_dict: Any = None) -> None:
+        if state_dict is not None or not self._is_started:
+            return super()._save(output_dir, state_dict)
+        directory = Path(self.args.output_dir if output_dir is None else output_dir)
+        self._running.export(
+            directory, processing_class=self.processing_class or getattr(self.data_collator, "tokenizer", None) or False
+        )
+        if self.args.should_save:
+            torch.save(self.args, directory / TRAINING_ARGS_NAME)
+
+    @override
+    def _save_checkpoint(self, model: nn.Module, trial: Any) -> None:
+        job = self._ensure_started()
+        job.synchronise()
+        self._follow_main()
+        directory = Path(self.args.output_dir, f"checkpoint-{self.state.global_step}")
+        if self.args.should_save:  # of an earlier run, which this one replaces as Trainer does
+            for name in (TRAINER_STATE_NAME, OPTIMIZER_NAME):
+                (directory / name).unlink(missing_ok=True)
+            shutil.rmtree(directory / STATE_DIRECTORY, ignore_errors=True)
+        super()._save_checkpoint(model, trial)
+        job.vote({})
+        if self.args.should_save and self._world.control is not None:
+            self._world.control.publish(LAST_CHECKPOINT, str(directory))
+
+    @override
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        self._running.save(Path(output_dir, STATE_DIRECTORY))
+        if self.args.should_save:
+            torch.save(self.lr_scheduler.state_dict(), Path(output_dir, SCHEDULER_NAME))
+
+    @override
+    def _save_rng_state(self, output_dir: str) -> None:
+        if self.args.should_save:
+            super()._save_rng_state(output_dir)
+
+    @override
+    def _load_from_checkpoint(self, resume_from_checkpoint: str, model: nn.Module | None = None) -> None:
+        if not self._is_started:
+            return super()._load_from_checkpoint(resume_from_checkpoint, model)
+        self._running.load_weights(resume_from_checkpoint)
+
+    @override
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        if checkpoint is not None and Path(checkpoint, STATE_DIRECTORY).is_dir():
+            self._running.load(Path(checkpoint, STATE_DIRECTORY))
+            self.lr_scheduler.load_state_dict(torch.load(Path(checkpoint, SCHEDULER_NAME), weights_only=True))
+        elif self._running.is_split and checkpoint is not None and Path(checkpoint, OPTIMIZER_NAME).exists():
+            raise UserError(f"{checkpoint} is of transformers' own Trainer; resume from it before any evaluation")
+        else:
+            super()._load_optimizer_and_scheduler(checkpoint)
+
+    @override
+    def _load_best_model(self) -> None:
+        job = self._ensure_started()
+        job.synchronise()
+        job.load_weights(self.state.best_model_checkpoint)
+
+
+class _SteppedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
+    """The optimiser as Trainer's loop sees it: the pipeline has made the step already."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        super().__init__(trainer._running.optimizer, device_placement=False)
+        self._trainer = trainer
+        trainer.accelerator._optimizers.append(self)
+
+    def step(self, closure: Any = None) -> None:
+        if not self._trainer._batches:
+            self._trainer._refuse_own_step()
+        self._is_overflow = self._trainer._running.was_skipped
+
+
+class _SaveOnSignal(transformers.TrainerCallback):
+    """Gives up an evaluation for a signal's checkpoint, since it may outlast the grace period."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer = trainer
+
+    @override
+    def on_prediction_step(self, *_: Any, **__: Any) -> None:
+        trainer = self._trainer
+        if trainer.is_in_train and trainer._is_started:
+            trainer._stop_if_signalled(trainer._running.vote({})[1])
+
+
+def adapt_trainer(kind: T) -> T:
+    """Return a subclass of `transformers.Trainer`, such as TRL's `SFTTrainer`, as a `heturun.Trainer`.
+
+    Raises:
+        UserError: it is no such class, or trains in a way that would bypass the pipeline.
+    """
+    report_uncaught_errors()
+    if not (isinstance(kind, type) and issubclass(kind, transformers.Trainer)):
+        raise UserError(f"adapt_trainer was given {kind!r:.60}; give a subclass of transformers.Trainer itself")
+    return _adapted(kind)  # type: ignore[arg-type, return-value]
+
+
+@cache
+def _adapted(kind: type) -> type:
+    if kind is transformers.Trainer or issubclass(kind, Trainer):
+        return Trainer if kind is transformers.Trainer else kind
+    checks.check_class(kind, Trainer)
+    return type(kind.__name__, (kind, Trainer), {"__module__": __name__, "__doc__": kind.__doc__})
+
+
+Seq2SeqTrainer: Any = _adapted(transformers.Seq2SeqTrainer)
+
+
+def _join(args: Any) -> World:
+    """Join the job, and make this rank's device that of the arguments."""
+    checks.check_arguments(args)
+    options = resolve_options(checks.options_of(args), [])
+    checks.check_options(options)
+    world = join_job(options)
+    with logging_rank(world.rank):
+        set_up_device(options.settings, world)
+    vars(args).update(_setup_devices=world.device, _n_gpu=int(world.device.type == "cuda"))
+    args.distributed_state.device = world.device
+    return world
+
+
+def _unwrapped(optimizer: Any) -> Any:
+    return optimizer.optimizer if isinstance(optimizer, AcceleratedOptimizer) else optimizer
+
+
+def _checkpoint_to_resume(given: Any, output_dir: str) -> Any:
+    """Return the newest complete checkpoint for True, and in a job that was restarted after it had written one."""
+    of_job = [Path(each).parent for each in json.loads(os.environ.get(job_restart.VARIABLE, "{}"))]
+    of_job = [each for each in of_job if each.parent == Path(output_dir)]
+    found = of_job or (Path(output_dir).glob("checkpoint-*") if given is True else ())
+    complete = [each for each in found if each.name[11:].isdecimal() and (each / TRAINER_STATE_NAME).is_file()]
+    return str(max(complete, key=lambda each: int(each.name[11:]))) if complete else given

@@ -1,0 +1,112 @@
+"""Keep Accelerate from starting a process group of its own in a worker. Does not import torch.
+
+`TrainingArguments` builds an `accelerate.PartialState`, which takes RANK and LOCAL_RANK for a request to start data
+parallelism over all workers. A script builds its arguments before it calls heturun, and may read those variables
+itself. So in a worker, and nowhere else, the state is made that of a single process which knows its rank.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import cache, wraps
+from importlib.machinery import ModuleSpec, PathFinder
+from itertools import count
+from types import ModuleType
+from typing import Any
+
+from pipeline.cluster.exit_handler import control_channel
+from pipeline.cluster.rank_info import identify
+
+STATE_MODULE = "accelerate.state"
+MAIN_FIRST_S = 1800.0  # torch's default timeout; after it the other processes do the work themselves
+_RANK_VARIABLES = ("LOCAL_RANK", "WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE")
+_BLOCKS = count()  # numbers the blocks that the main process runs first
+
+
+def prepare_worker() -> None:
+    """Adapt Accelerate as soon as the script imports it, unless the user has given it a port for its own group."""
+    if "MASTER_PORT" in os.environ:
+        return
+    if STATE_MODULE in sys.modules:
+        _adapt(sys.modules[STATE_MODULE])
+    else:
+        sys.meta_path.insert(0, _StateFinder())
+
+
+def take_over() -> None:
+    """End the process group that Accelerate has started, as it does under torchrun, before heturun starts its own."""
+    module = sys.modules.get(STATE_MODULE)
+    if module is None or not module.PartialState._shared_state:
+        return
+    import torch.distributed as dist
+
+    _adapt(module)
+    if dist.is_initialized():
+        dist.destroy_process_group()
+    _make_single(module.PartialState())
+
+
+class _StateFinder:
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name == STATE_MODULE else None
+        if spec is not None and spec.loader is not None:
+            execute = spec.loader.exec_module
+
+            def execute_and_adapt(module: ModuleType) -> None:
+                execute(module)
+                _adapt(module)
+
+            vars(spec.loader)["exec_module"] = execute_and_adapt
+        return spec
+
+
+@cache
+def _adapt(module: ModuleType) -> None:
+    kind, build = module.PartialState, module.PartialState.__init__
+
+    @wraps(build)
+    def build_single(state: Any, cpu: bool = False, **options: Any) -> None:
+        if kind._shared_state:
+            return build(state, cpu, **options)  # type: ignore[no-any-return]
+        hidden = {name: os.environ.pop(name) for name in _RANK_VARIABLES if name in os.environ}
+        try:
+            build(state, cpu, **{**options, "backend": None})
+        finally:
+            os.environ.update(hidden)
+        _make_single(state)
+
+    kind.__init__ = build_single
+    kind.main_process_first = lambda state: _main_first(state, local=False)
+    kind.local_main_process_first = lambda state: _main_first(state, local=True)
+
+
+def _make_single(state: Any) -> None:
+    me = identify(os.environ, hostname=socket.gethostname())
+    state.distributed_type, state.backend, state.num_processes = type(state.distributed_type).NO, None, 1
+    state.process_index, state.local_process_index = me.rank, me.local_rank
+    if (arguments := sys.modules.get("transformers.training_args")) is not None:
+        arguments.TrainingArguments.main_process_first = _main_first_of_arguments  # its own needs a process group
+
+
+def _main_first_of_arguments(args: Any, local: bool = True, desc: str = "work") -> AbstractContextManager[None]:
+    return _main_first(args.distributed_state, local=local)
+
+
+@contextmanager
+def _main_first(state: Any, *, local: bool) -> Iterator[None]:
+    """Run the body on the main process of the job or host, then on the others; the launcher relays when."""
+    control = control_channel()
+    key = f"main first/{next(_BLOCKS)}/{os.environ.get('HETURUN_HOST') if local else ''}"
+    is_main = (state.local_process_index if local else state.process_index) == 0
+    if control is not None and not is_main:
+        with suppress(TimeoutError):
+            control.lookup(key, timeout_s=float(os.environ.get("HETURUN_TIMEOUT") or MAIN_FIRST_S))
+    try:
+        yield
+    finally:
+        if control is not None and is_main:
+            control.publish(key, "")

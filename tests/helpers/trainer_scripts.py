@@ -1,0 +1,328 @@
+"""Scripts in the manner of transformers' examples, for the stock classes (`--stock N`) or heturun's.
+
+    python trainer_scripts.py --scenarios classification,causal --output_dir out [--stock 2]
+
+Each scenario trains a tiny model without dropout, and every rank writes what it has seen to SCENARIO/rank-N.pt. With
+`--stock N`, one process trains on the global batch of N pipelines.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import random
+import signal
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import huggingface_hub.constants
+import numpy as np
+import torch
+import transformers
+from tokenizers import Tokenizer, models, pre_tokenizers
+from transformers import HfArgumentParser, Seq2SeqTrainingArguments, TrainerCallback, set_seed
+
+import heturun
+
+WORDS = ["[PAD]", "[EOS]", "[UNK]", *(f"w{number}" for number in range(29))]
+RANK = int(os.environ.get("RANK", 0))
+BATCH = 4
+
+
+@dataclass
+class ScriptArguments:
+    scenarios: str = ""
+    stock: int = 0
+    timeout: str = ""  # the name of one of heturun's flags
+
+
+def tokenizer():
+    words = Tokenizer(models.WordLevel({word: index for index, word in enumerate(WORDS)}, unk_token="[UNK]"))
+    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    special = {"pad_token": "[PAD]", "eos_token": "[EOS]", "unk_token": "[UNK]"}
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=words, **special)
+
+
+def sequences(count, seed):
+    draw = random.Random(seed)
+    return [[draw.randrange(3, len(WORDS)) for _ in range(draw.randrange(4, 11))] for _ in range(count)]
+
+
+def text(ids):
+    return " ".join(WORDS[each] for each in ids)
+
+
+def bert(kind, **more):
+    sizes = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "intermediate_size": 32}
+    plain = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0, "initializer_range": 0.2}
+    return kind(transformers.BertConfig(vocab_size=len(WORDS), max_position_embeddings=32, **sizes, **plain, **more))
+
+
+def llama(kind=transformers.LlamaForCausalLM, **more):
+    sizes = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "intermediate_size": 32}
+    tokens = {"vocab_size": len(WORDS), "pad_token_id": 0, "bos_token_id": 1, "eos_token_id": 1}
+    return kind(transformers.LlamaConfig(tie_word_embeddings=True, initializer_range=0.2, **sizes, **tokens, **more))
+
+
+class Run:
+    """The classes and arguments of one scenario."""
+
+    def __init__(self, name, base, stock):
+        self.folder, self._base, self._stock = Path(base.output_dir, name), base, stock
+        self.adapt = (lambda kind: kind) if stock else heturun.adapt_trainer
+        self.Trainer = transformers.Trainer if stock else heturun.Trainer
+        self.Seq2SeqTrainer = transformers.Seq2SeqTrainer if stock else heturun.Seq2SeqTrainer
+        set_seed(base.seed)
+
+    def arguments(self, kind=transformers.TrainingArguments, **more):
+        values = {
+            "output_dir": str(self.folder),
+            "per_device_train_batch_size": BATCH * (self._stock or 1),
+            "per_device_eval_batch_size": 5,
+            "learning_rate": self._base.learning_rate,
+            "seed": self._base.seed,
+            "adam_epsilon": 1e-5,  # else rounding errors of gradients that are 0, as of a key's bias, become steps
+            "logging_steps": 1,
+            "save_strategy": "no",
+            "disable_tqdm": True,
+            "use_cpu": True,
+            "bf16": False,
+        }
+        return kind(**values | more)
+
+    def finish(self, trainer, result, **seen):
+        trainer.save_model()
+        trainer.log_metrics("train", result.metrics)
+        trainer.save_metrics("train", result.metrics)
+        trainer.save_state()
+        trainer.create_model_card(**({} if hasattr(trainer, "_tag_names") else {"tasks": "text-generation"}))
+        best = trainer.state.best_model_checkpoint
+        state = {"log": trainer.state.log_history, "steps": trainer.state.global_step, "best": best and Path(best).name}
+        torch.save({**state, "is_main": trainer.is_world_process_zero(), **seen}, self.folder / f"rank-{RANK}.pt")
+
+
+def classification(run):
+    """Early stopping, the best checkpoint, a last batch of one sample, and predictions without labels."""
+
+    def rows(count, seed):
+        return [{"input_ids": ids, "label": ids[0] % 3, "idx": 0} for ids in sequences(count, seed)]
+
+    def accuracy(found):
+        return {"accuracy": float((found.predictions.argmax(-1) == found.label_ids).mean())}
+
+    every = {"eval_strategy": "steps", "save_strategy": "steps", "eval_steps": 2, "save_steps": 2, "warmup_steps": 0.1}
+    args = run.arguments(**every, num_train_epochs=20, load_best_model_at_end=True, save_total_limit=2)
+    trainer = run.Trainer(
+        model=bert(transformers.BertForSequenceClassification, num_labels=3),
+        args=args,
+        train_dataset=rows(17, 0),
+        eval_dataset=rows(11, 1),
+        processing_class=tokenizer(),
+        compute_metrics=accuracy,
+        callbacks=[transformers.EarlyStoppingCallback(2, 0.01)],
+    )
+    result = trainer.train()
+    unlabelled = [{"input_ids": ids} for ids in sequences(7, 2)]
+    run.finish(trainer, result, metrics=trainer.evaluate(), predictions=trainer.predict(unlabelled).predictions)
+
+
+def tagging(run):
+    """Token classification with class weights in `compute_loss`, grouped by length, evaluated before it trains."""
+
+    class Weighted(run.Trainer):
+        def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+            labels = inputs.pop("labels")
+            outputs = model(**inputs)
+            criterion = torch.nn.CrossEntropyLoss(weight=torch.tensor([1.0, 5.0, 0.3]))
+            loss = criterion(outputs.logits.view(-1, 3), labels.view(-1))
+            return (loss, outputs) if return_outputs else loss
+
+    def rows(count, seed):
+        tags = [[-100 if each % 5 == 0 else each % 3 for each in ids] for ids in sequences(count, seed)]
+        return [{"input_ids": ids, "labels": own, "ner_tags": own} for ids, own in zip(sequences(count, seed), tags)]  # noqa: B905
+
+    trainer = Weighted(
+        model=bert(transformers.BertForTokenClassification, num_labels=3),
+        args=run.arguments(
+            num_train_epochs=2,
+            gradient_accumulation_steps=2,
+            train_sampling_strategy="group_by_length",
+            max_grad_norm=0,
+        ),
+        train_dataset=rows(22, 0),
+        eval_dataset=rows(7, 1),
+        data_collator=transformers.DataCollatorForTokenClassification(tokenizer()),
+    )
+    before = trainer.evaluate()
+    result = trainer.train()
+    run.finish(trainer, result, metrics=before, predictions=trainer.predict(rows(7, 2)).predictions)
+
+
+class Sample(TrainerCallback):
+    def __init__(self):
+        self.generated = []
+
+    def on_evaluate(self, args, state, control, model, **_):
+        self.generated.append(model.generate(torch.tensor([[5, 6, 7]]), max_new_tokens=4, do_sample=False).tolist())
+
+
+def causal_trainer(run, callbacks=(), **more):
+    words = tokenizer()
+    return run.Trainer(
+        model=llama(),
+        args=run.arguments(**{"num_train_epochs": 2, "gradient_accumulation_steps": 2, "weight_decay": 0.1} | more),
+        train_dataset=[{"input_ids": ids} for ids in sequences(37, 0)],
+        eval_dataset=[{"input_ids": ids} for ids in sequences(6, 1)],
+        data_collator=transformers.DataCollatorForLanguageModeling(words, mlm=False),
+        preprocess_logits_for_metrics=lambda logits, labels: logits.argmax(-1),
+        compute_metrics=lambda found: {"hits": int((found.predictions[:, :-1] == found.label_ids[:, 1:]).sum())},
+        callbacks=list(callbacks),
+    )
+
+
+def causal(run):
+    """Accumulation and tied weights; a second trainer resumes in the middle of an epoch, and generates."""
+    causal_trainer(run, save_strategy="steps", save_steps=2).train()
+    sample = Sample()
+    trainer = causal_trainer(run, [sample], eval_strategy="epoch")
+    result = trainer.train(resume_from_checkpoint=str(run.folder / "checkpoint-2"))
+    trainer.model.save_pretrained(run.folder / "by-the-model")
+    run.finish(trainer, result, generated=sample.generated)
+
+
+def summarisation(run):
+    """`predict_with_generate` with beams, and label smoothing."""
+    sizes = {"d_model": 16, "d_kv": 8, "d_ff": 32, "num_layers": 2, "num_heads": 2, "dropout_rate": 0.0}
+    config = transformers.T5Config(vocab_size=len(WORDS), decoder_start_token_id=0, **sizes)
+    model, words = transformers.T5ForConditionalGeneration(config), tokenizer()
+
+    def rows(count, seed):
+        return [{"input_ids": ids, "labels": [*ids[::2], 1]} for ids in sequences(count, seed)]
+
+    options = {"predict_with_generate": True, "generation_max_length": 5, "label_smoothing_factor": 0.1}
+    trainer = run.Seq2SeqTrainer(
+        model=model,
+        args=run.arguments(Seq2SeqTrainingArguments, max_steps=3, **options),
+        train_dataset=rows(20, 0),
+        eval_dataset=rows(7, 1),
+        processing_class=words,
+        data_collator=transformers.DataCollatorForSeq2Seq(words, model=model),
+        compute_metrics=lambda found: {"length": float(np.count_nonzero(found.predictions, axis=1).mean())},
+    )
+    result = trainer.train()
+    predicted = trainer.predict(rows(6, 2), max_length=6, num_beams=2)
+    run.finish(trainer, result, metrics=trainer.evaluate(), predictions=predicted.predictions)
+
+
+def _of_trl(run, name, model, rows, **more):
+    import peft
+    import trl
+
+    import datasets
+
+    kind = "SEQ_CLS" if name == "Reward" else "CAUSAL_LM"
+    trainer = run.adapt(getattr(trl, f"{name}Trainer"))(
+        model=model,
+        args=run.arguments(getattr(trl, f"{name}Config"), max_steps=3, eval_strategy="steps", eval_steps=3, **more),
+        train_dataset=datasets.Dataset.from_list(rows[:-5]),
+        eval_dataset=datasets.Dataset.from_list(rows[-5:]),
+        processing_class=tokenizer(),
+        peft_config=peft.LoraConfig(r=2, target_modules=["q_proj", "v_proj"], task_type=kind),
+    )
+    run.finish(trainer, trainer.train())
+
+
+def sft(run):
+    """TRL's SFTTrainer with LoRA and, by its default, activation checkpointing."""
+    _of_trl(run, "SFT", llama(), [{"text": text(ids)} for ids in sequences(35, 0)], gradient_accumulation_steps=2)
+
+
+def packed(run):
+    """The same on batches of one row, which have to be collated again for each micro-batch."""
+    _of_trl(run, "SFT", llama(), [{"text": text(ids)} for ids in sequences(35, 0)], padding_free=True, max_length=None)
+
+
+def _pairs():
+    answers = zip(sequences(29, 0), sequences(29, 1), strict=True)
+    return [{"prompt": text(one[:2]) + " ", "chosen": text(one[2:]), "rejected": text(other)} for one, other in answers]
+
+
+def dpo(run):
+    _of_trl(run, "DPO", llama(), _pairs())
+
+
+def reward(run):
+    _of_trl(run, "Reward", llama(transformers.LlamaForSequenceClassification, num_labels=1), _pairs())
+
+
+class At(TrainerCallback):
+    """Does something on one rank, at the end of one step."""
+
+    def __init__(self, rank, step, action):
+        self._when, self._action = (rank, step), action
+
+    def on_step_end(self, args, state, control, model, **_):
+        if self._when == (RANK, state.global_step):
+            self._action(control, model)
+
+
+def one_rank(run):
+    """Only one rank asks to stop, after another has generated alone and been told so."""
+    errors = []
+
+    def generate(control, model):
+        try:
+            model.generate(torch.tensor([[5]]), max_new_tokens=1)
+        except Exception as error:
+            errors.append(str(error))
+
+    stop = At(1, 2, lambda control, model: setattr(control, "should_training_stop", True))
+    trainer = causal_trainer(run, [At(0, 1, generate), stop])
+    run.finish(trainer, trainer.train(), errors=errors)
+
+
+def local_sgd(run):
+    """Plain SGD, which with an average after every step equals all-reduce if the batches have equally many labels."""
+    trainer = run.Trainer(
+        model=bert(transformers.BertForSequenceClassification, num_labels=3),
+        args=run.arguments(optim="sgd", max_grad_norm=0, max_steps=5, eval_strategy="steps", eval_steps=2),
+        train_dataset=[{"input_ids": ids, "label": ids[0] % 3} for ids in sequences(24, 0)],
+        eval_dataset=[{"input_ids": ids, "label": ids[0] % 3} for ids in sequences(5, 1)],
+        processing_class=tokenizer(),
+    )
+    run.finish(trainer, trainer.train())
+
+
+def lost(run):
+    """The first pipeline, which has the main rank, is killed."""
+    kill = At(0, 3, lambda *_: os.kill(os.getpid(), signal.SIGKILL))
+    trainer = causal_trainer(run, [kill], eval_strategy="epoch", save_strategy="epoch", num_train_epochs=3)
+    run.finish(trainer, trainer.train())
+
+
+def preempted(run):
+    """One rank gets SIGTERM, unless there is a checkpoint to resume from."""
+    last = transformers.trainer_utils.get_last_checkpoint(run.folder) if run.folder.is_dir() else None
+    terminate = At(1, 2, lambda *_: os.kill(os.getpid(), signal.SIGTERM))
+    trainer = causal_trainer(run, [terminate])
+    run.finish(trainer, trainer.train(resume_from_checkpoint=last))
+
+
+def main():
+    os.environ["CI"], huggingface_hub.constants.HF_HUB_OFFLINE = "1", True  # TRL would send telemetry
+    own, base = HfArgumentParser((ScriptArguments, transformers.TrainingArguments)).parse_args_into_dataclasses()
+    marker = Path(base.output_dir, "prepared")
+    with base.main_process_first(desc="preparing"):
+        if base.process_index == 0:
+            time.sleep(0.2)
+            marker.parent.mkdir(exist_ok=True)
+            marker.write_text(f"{dataclasses.asdict(own)} {sys.argv[1:]}")
+        assert marker.exists()
+    for name in own.scenarios.split(","):
+        globals()[name](Run(name, base, own.stock))
+
+
+if __name__ == "__main__":
+    main()
