@@ -98,6 +98,24 @@ class Generation:
             raise UserError("generate has other arguments on another stage; give all ranks of a pipeline the same")
 
 
+def labelled_prompt(
+    model: nn.Module, loss: object, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> dict[str, Tensor]:
+    """Return the arguments of transformers' `generate` as a training batch, to cut the model on.
+
+    Raises:
+        UserError: the batches of this model or loss are of an unknown form.
+    """
+    name = getattr(model, "main_input_name", "")
+    batch = {name: args[0] if args else kwargs.get("inputs"), **kwargs}
+    if loss is not None or not name or not isinstance(batch[name], Tensor):
+        raise UserError("pipe.generate came first, and the model is on the meta device; give example=, or train first")
+    batch = {key: each for key, each in batch.items() if isinstance(each, Tensor) and key != "inputs"}
+    tokens = batch.get("input_ids", torch.zeros(len(batch[name]), 2, dtype=torch.int64))
+    batch = {key: torch.cat([each, each]) for key, each in (batch | {"labels": tokens}).items()}
+    return {key: each.repeat(1, 2) if each.shape[1:] == (1,) else each for key, each in batch.items()}  # one to predict
+
+
 def _fingerprint(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
     """Return a checksum of the tensors and numbers in a call. Other objects, such as a streamer, may differ."""
     values = [*args, *(kwargs[name] for name in sorted(kwargs))]

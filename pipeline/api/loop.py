@@ -29,7 +29,7 @@ from pipeline.api.evaluation import (
 )
 from pipeline.api.final_weights import copy_weights
 from pipeline.api.fit import check_start, describe_batch
-from pipeline.api.generation import Call, Generation
+from pipeline.api.generation import Call, Generation, labelled_prompt
 from pipeline.api.job import chief_host, join_job, report_uncaught_errors
 from pipeline.api.loop_checkpoints import LoopCheckpoints, kept_group_options
 from pipeline.api.loop_data import Collated, LoopData, collated, placeholder_split, split_batch
@@ -365,11 +365,16 @@ class Pipeline:
         They all call it with the same arguments, at any point of the loop. Other pipelines need not call it.
 
         Raises:
-            UserError: another rank of the pipeline does not, or the model is on the meta device and not cut yet.
+            UserError: another rank of the pipeline does not, or a model on the meta device cannot be cut on the prompt.
         """
         with self._call():
-            if self._started is None:
-                self._fill_whole_model("generate")
+            if self._started is None and is_on_meta(self._model):
+                has_example = self._example is not None
+                self._start_on_batch(
+                    self._example if has_example else labelled_prompt(self._model, self._loss, args, kwargs)
+                )
+            elif self._started is None:
+                self._fill_whole_model()
         if self._started is None:
             return Generation(self._model)(args, kwargs)
         with logging_rank(self.rank):  # not in `_call`, since sampling must advance the random generators
@@ -381,10 +386,8 @@ class Pipeline:
                 self._end_pass(finished=False)
             self._rank.agree(GENERATE)
 
-    def _fill_whole_model(self, action: str) -> None:
+    def _fill_whole_model(self) -> None:
         """Give the model that is not cut yet the weights that it is to start from."""
-        if is_on_meta(self._model):
-            raise UserError(f"pipe.{action} was called before the model has its weights; train or evaluate first")
         if self._resume is not None:
             copy_weights(self._model, self._checkpoints.weights(self._resume))
         elif self.settings.init is not None:

@@ -68,6 +68,18 @@ def compare(family):
         pipe.step(FAMILIES[family].batch(4, False))
 
 
+def before_any_step():
+    whole, folder = lively("llama").eval(), f"base-{os.environ['RANK']}"
+    whole.save_pretrained(folder)
+    with torch.device("meta"):
+        model = type(whole)(whole.config)
+    with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), lr=0.1), init=folder, argv=FLAGS) as pipe:
+        prompt = torch.tensor([[7]])
+        assert_close(pipe.generate(prompt, **LENGTH), whole.generate(prompt, **LENGTH))
+        assert any(each.is_meta for each in model.parameters())
+        pipe.step(FAMILIES["llama"].batch(4, True))
+
+
 class FailingStreamer:
     def put(self, tokens):
         raise OSError("the terminal is gone")
@@ -152,5 +164,6 @@ def after_fit():
 
 
 if __name__ == "__main__":
+    scenarios = {"misuse": misuse, "meta": before_any_step, "fit": after_fit, "loop": sampled_loop}
     for name in sys.argv[1].split(","):
-        {"misuse": misuse, "fit": after_fit, "loop": sampled_loop}.get(name, lambda: compare(name))()  # noqa: B023
+        scenarios[name]() if name in scenarios else compare(name)

@@ -20,7 +20,7 @@ SCRIPT = str(Path(__file__).parents[1] / "helpers" / "generating_script.py")
     [
         ("llama,misuse,fit", 2, "--placement 2x1"),
         pytest.param(
-            "llama+lora,t5,gemma2,bart,whisper,llava,loop", 2, "--placement 2x1 --pipeline 1f1b-v", marks=thorough
+            "llama+lora,t5,gemma2,bart,whisper,llava,meta,loop", 2, "--placement 2x1 --pipeline 1f1b-v", marks=thorough
         ),
         pytest.param("loop", 4, "--placement 2x2 --preduce", marks=thorough),
         pytest.param("fit", 4, "--placement 2x2 --preduce", marks=thorough),
