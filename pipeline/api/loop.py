@@ -570,6 +570,8 @@ class Pipeline:
             found = LoopData(data, collate, source, rank.data.split(source))
         field = "train" if split == TRAIN else "val"
         check_same_data(replace(rank.trainer.task, **{field: found.split}), rank.trainer.collectives)  # type: ignore[arg-type]
+        if split == TRAIN:
+            self._checkpoints.note_data(rank.trainer, found.split)
         self._data[key] = found
         return found
 

@@ -23,7 +23,9 @@ from pipeline.settings import Settings
 from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.bound import MEMBER_LISTS
 from pipeline.stage.optim.user import UserOptimizer
+from pipeline.train.data_check import StoredFingerprint, check_resumed_data, stored_fingerprint
 from pipeline.train.lr.user_scheduler import same_schedule
+from pipeline.train.plan import Split
 from pipeline.train.stepped import LOOP_STATE, SteppedTrainer
 from pipeline.train.user_optimizer import UserOptimizerState, check_same_optimizer
 
@@ -36,6 +38,15 @@ class LoopCheckpoints:
     def __init__(self, optimizer: UserOptimizer, settings: Settings) -> None:
         self._optimizer, self._settings = optimizer, settings
         self._own: set[Path] = set()  # the directories that this loop has saved to or loaded from
+        self._data: StoredFingerprint | None = None  # of the current training data; only first stages have it
+        self._loaded: tuple[str, StoredFingerprint | None] = "", None  # a checkpoint and its data, until compared
+
+    def note_data(self, trainer: SteppedTrainer, train: Split) -> None:
+        """Take the fingerprint of new training data, and warn if a checkpoint that was just loaded had others."""
+        self._data = stored_fingerprint(train) if trainer.world.stage == 0 else None
+        (folder, stored), self._loaded = self._loaded, ("", None)
+        if trainer.world.rank == 0:
+            check_resumed_data(stored, self._data, folder=folder, run="")
 
     def save(self, trainer: SteppedTrainer, directory: Path, scheduler: LRScheduler | None) -> None:
         """Write a checkpoint; all ranks call it.
@@ -47,7 +58,8 @@ class LoopCheckpoints:
         stored = (
             {} if scheduler is None else {"class": type(scheduler).__name__, "state": encode(scheduler.state_dict())}
         )
-        trainer.save(directory, stored)
+        trainer.save(directory, stored, fingerprint=self._data)
+        self._loaded = "", None
         self._own.add(directory.resolve())
 
     def _check_writable(self, directory: Path) -> None:
@@ -95,6 +107,7 @@ class LoopCheckpoints:
         optimizer = self._optimizer.optimizer
         _set_options(optimizer, decode(states[UserOptimizerState.name]["groups"], like=_options_of(optimizer)))
         self._own.add(Path(resume.folder).resolve().parent)
+        self._loaded = resume.folder, values.get("fingerprint")
         return resume
 
     def weights(self, resume: ResumeState) -> dict[str, Tensor]:

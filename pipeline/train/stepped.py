@@ -410,14 +410,14 @@ class SteppedTrainer(Worker):
             self.settings = with_stored_batching(self.settings, resume.settings)
             self.plan = replace(self.plan, settings=self.settings)
 
-    def save(self, directory: Path, values: Mapping[str, Any]) -> None:
-        """Add a checkpoint to the run in `directory`, with the caller's JSON `values`.
+    def save(self, directory: Path, values: Mapping[str, Any], *, fingerprint: list[Any] | None) -> None:
+        """Add a checkpoint to the run in `directory`, with the caller's JSON `values` and its data's `fingerprint`.
 
         Raises:
             UserError: on all ranks, if it cannot be written.
         """
         settings = replace(self.settings, checkpoint=str(directory), resume=str(directory))
-        plan = replace(self.plan, settings=settings)
+        plan = replace(self.plan, settings=settings, fingerprint=fingerprint)
         checkpoints = self.make_checkpoints(plan, States([*self.states.members, _LoopState(values)]))
         with checkpoints.open():
             self.collectives.barrier()

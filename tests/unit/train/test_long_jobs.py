@@ -237,6 +237,19 @@ def test_a_later_fit_resumes_only_on_the_same_data_and_a_new_process_warns(other
     assert "the training data differ" in printed(capsys) and steps() == [4, 8, 12]
 
 
+@pytest.mark.parametrize(("inputs", "warns"), [(X.clone(), False), (-X, True)], ids=["same", "other"])
+def test_a_loop_that_loads_a_checkpoint_of_other_data_is_warned(inputs, warns, capsys):
+    for data, begin in (((X, Y), None), ((inputs, Y), "ck")):
+        model = net()
+        with heturun.Pipeline(model, optim.SGD(model.parameters(), 0.1), batch_size=8, device="cpu") as pipe:
+            if begin:
+                pipe.load(begin)
+            for batch in pipe.batches(data):
+                pipe.step(batch)
+            pipe.save("ck")
+    assert ("the training data differ" in printed(capsys)) == warns and steps() == [4, 8]
+
+
 def test_a_checkpoint_without_a_fingerprint_resumes_on_any_data(capsys):
     fit(epochs=1, checkpoint="ck")
     rewrite("ck/step-00000004", lambda values: values.pop("fingerprint"))
