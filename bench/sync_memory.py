@@ -30,7 +30,7 @@ from pipeline.cli import parse_resnet
 from pipeline.core.memory_footprint import Footprint
 from pipeline.report.summary import peak_memory_bytes
 from pipeline.sync.registry import SYNCHRONISERS
-from pipeline.train.profiling.memory_check import num_moments
+from pipeline.train.profiling.memory_model import num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
 
 WIDTH, DEPTH = 1024, 12

@@ -37,7 +37,8 @@ from pipeline.simulation.perf.prediction import predict_job
 from pipeline.stage.memory_estimate import WorkerMemory
 from pipeline.sync.config import ReplicaConfig
 from pipeline.train.layout_costs import ASYNCHRONOUS_SYNCS, strategy_of
-from pipeline.train.profiling.memory_check import memory_table, num_moments
+from pipeline.train.profiling.memory_check import memory_table
+from pipeline.train.profiling.memory_model import num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
 
 SIMULATE_S = 15.0  # time budget for simulating all proposals

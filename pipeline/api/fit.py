@@ -214,7 +214,7 @@ def _run(
     return Result(
         steps=hooks.steps,
         val_losses=hooks.val_losses,
-        settings=settings,
+        settings=replace(settings, microbatches=hooks.microbatches or settings.microbatches),
         _weights=hooks.all,
         _model=model,
         _generation=hooks.generation,
@@ -240,6 +240,7 @@ class _FitHooks(RunHooks):
         self.generation = Generation(model if self.module is None else self.module)
         self.own: Weights = {}
         self.all: Weights | None = None
+        self.microbatches: int | None = None
         self.steps, self.val_losses = 0, tuple[float, ...]()
 
     @override
@@ -249,6 +250,7 @@ class _FitHooks(RunHooks):
     @override
     def after_load(self, trainer: Trainer) -> None:
         share_run(trainer)
+        self.microbatches = trainer.settings.microbatches
         if self.module is not None:
             self.generation = Generation(self.module, trainer)
         if trainer.world.identity.threads and trainer.world.pipeline == 0:

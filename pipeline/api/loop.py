@@ -52,9 +52,11 @@ from pipeline.models.global_rng import kept_torch_generators
 from pipeline.models.modes import training_mode
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.rows import Rows
+from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.train.data_check import check_same_data
 from pipeline.train.evaluator import Evaluated, PredictionOutput, make_recorder, prefixed
+from pipeline.train.microbatch_choice import with_stored_microbatches
 from pipeline.train.plan import check_stream
 from pipeline.train.stage_check import check_evaluates
 from pipeline.train.startup import set_up_device
@@ -168,6 +170,7 @@ class Pipeline:
         self._files = ModelFiles(model, processing_class)
         self._files.note_collator(collate)
         self.settings, self._has_epochs = resolved.settings, "epochs" in resolved.given
+        self._given_microbatches = self.settings.microbatches
         world = self._world = self._join_job(resolved)
         check_loop_launcher(world)
         check_start(model, self.settings, world)
@@ -589,17 +592,11 @@ class Pipeline:
         )
 
     def _start_on_batch(self, batch: Any) -> None:
-        first = [part for part, _ in split_batch(batch, self.settings.num_microbatches, min_samples=2)]
-        self._start(
-            prepare_own_batches(
-                self._model,
-                first,
-                loss=self._loss,
-                count=self._count,
-                example=self._example,
-                conditions=self._conditions,
-            )
+        parts, sizes = zip(*split_batch(batch, self.settings.num_microbatches, min_samples=2), strict=True)
+        prepared = prepare_own_batches(
+            self._model, parts, loss=self._loss, count=self._count, example=self._example, conditions=self._conditions
         )
+        self._start(replace(prepared, own_batch_size=sum(sizes)))
 
     def _start_for_prediction(self, batch: Any) -> bool:
         """Start on `example`, or else without a loss, if this first batch has no labels; return whether that is so."""
@@ -621,7 +618,7 @@ class Pipeline:
             )
 
     def _start(self, prepared: UserData) -> None:
-        settings, model = self.settings, self._model
+        settings, model = self._resumed_settings(), self._model
         self._started = LoopRank(
             model,
             self._optimizer,
@@ -637,9 +634,21 @@ class Pipeline:
         if self._world.size > 1 or settings.trace:
             atexit.register(self._close_at_exit)
 
+    def _resumed_settings(self) -> Settings:
+        """Return the settings as they were given, with the micro-batches of a checkpoint that was loaded."""
+        stored = {} if self._resume is None else self._resume.settings
+        given = replace(self.settings, microbatches=self._given_microbatches)
+        return with_stored_microbatches(given, stored, workers=self._world.num_stages)
+
     def _load_state(self) -> None:
+        trainer = self._rank.trainer
+        microbatches = self._resumed_settings().microbatches or trainer.settings.microbatches
+        self.settings = replace(self.settings, microbatches=microbatches)
+        if microbatches != trainer.settings.microbatches:
+            trainer.settings = replace(trainer.settings, microbatches=microbatches)
+            trainer.max_microbatches = trainer.settings.num_microbatches
         with kept_group_options(self._optimizer.optimizer):  # `load` has set them, and the user may have since
-            self._rank.trainer.load(self._resume)
+            trainer.load(self._resume)
 
     @contextmanager
     def _call(self) -> Iterator[None]:

@@ -85,7 +85,7 @@ class LoopRank:
         settings = replace(settings, init=None if self._on_meta else settings.init)
         criterion = WeightedMean(self.cut.recipe.plan.metrics)
         task = Task(model=self.cut, criterion=criterion, train=placeholder_split(), val=None, optimizer=optimizer)
-        task = replace(task, evaluation=evaluation, model_files=files.as_tensors)
+        task = replace(task, evaluation=evaluation, model_files=files.as_tensors, own_batch_size=data.own_batch_size)
         if settings.dry_run or settings.measure:
             train(settings, task, world)
             raise SystemExit(0)

@@ -79,7 +79,13 @@ def make_task(
         evaluates = val is not None and (settings.validate_every > 0 or settings.evaluate)
         blocks = cut_for_run(model, prepared.batches, settings, world, loss=loss, evaluates=evaluates, check=check)
     splits, criterion = prepared.splits(), WeightedMean(blocks.recipe.plan.metrics, uneven=prepared.uneven)
-    return Task(model=blocks, criterion=criterion, train=splits.train, val=splits.val)
+    return Task(
+        model=blocks,
+        criterion=criterion,
+        train=splits.train,
+        val=splits.val,
+        needs_single_samples=prepared.needs_single_samples,
+    )
 
 
 def _task_of_blocks(model: LayeredModel, data: Any, val: Any, loss: Any, seed: int) -> Task:

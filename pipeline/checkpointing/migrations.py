@@ -93,6 +93,7 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "chunked_loss": "off",
         "warmup_ratio": None,
         "self_contained": True,
+        "no_memory_check": False,
     }
 )
 

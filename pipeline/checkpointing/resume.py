@@ -44,7 +44,8 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
             "partition",
         ): "stages find their weights by name; the rest of the current epoch is divided among the new pipelines",
         ("epochs", "max_steps"): "the learning rate follows the new schedule, from the epoch that was reached",
-        ("pipeline", "microbatches", "accumulate"): "they apply from the next batch",
+        ("pipeline", "microbatches", "accumulate"): "they apply from the next batch; `fit` and `Pipeline` keep the "
+        "checkpoint's number of micro-batches unless one is given",
         (
             "learning_rate",
             "lr_schedule",

@@ -100,6 +100,11 @@ class BatchSource:
         with seeded_for_sample(self._seed, self._split, key):
             return self._data[key[1] % len(self)]  # see `SamplerOrder`
 
+    def singles(self) -> Iterator[Any]:
+        """Yield batches of one sample from all over the data set, and of its last; none of a stream."""
+        for key in () if self.stream else (*self.probed_keys(), (0, len(self) - 1)):
+            yield self.batch([key])
+
     def probed_keys(self) -> Keys:
         """Return a few keys from all over the data set, or from the start of a stream."""
         size = min(len(self), REPEATED_SAMPLES) if self.stream else len(self)
@@ -146,6 +151,7 @@ class UserData:
         batches: the format to cut the model on; its `sample` gives real batches if the data set is known.
         count: batch -> what its loss is a mean of; None for its samples.
         countable: a flat batch whose count is not 0, once one has been seen; () if no batch may be replaced.
+        own_batch_size, needs_single_samples: as in a `Task`.
     """
 
     train: BatchSource
@@ -153,6 +159,8 @@ class UserData:
     batches: BatchFormat
     count: Count | None
     countable: Batch | None = None
+    own_batch_size: int | None = None
+    needs_single_samples: bool = False
 
     @property
     def example(self) -> Any:
@@ -253,9 +261,9 @@ def prepare_data(
     first, keys = _first_batch(train, samples, count)
     batches = example if isinstance(example, BatchFormat) else BatchFormat(example if is_batch else first)
     kept = [(key, train.sample(key)) for key in keys] if train.stream else []
-    batches = batches.with_samples(partial(_real_batch, train, count, kept))
+    batches = batches.with_samples(partial(_real_batch, train, count, kept), train.singles)
     flat = batches.flatten(first)  # raises if the data do not match the example
-    return UserData(train, held_out, batches, count, None if count is None else flat)
+    return UserData(train, held_out, batches, count, None if count is None else flat, needs_single_samples=samples == 1)
 
 
 def prepare_own_batches(

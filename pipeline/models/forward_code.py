@@ -40,6 +40,16 @@ def may_recompute(block: nn.Module) -> bool:
     return wrapped or any("checkpoint" in name.lower() for name in _names(block))
 
 
+def may_write_weights(block: nn.Module) -> bool:
+    """Whether the block's own code may change a parameter, as a moving average of a codebook does."""
+    return any(name in ("data", "no_grad") or (name[-1] == "_" and name[0] != "_") for name in _names(block))
+
+
+def may_differentiate(block: nn.Module) -> bool:
+    """Whether the block's own code may compute gradients in its forward."""
+    return not _names(block).isdisjoint({"grad", "grad_and_value", "vjp", "jacrev", "hessian"})
+
+
 def may_be_sparse(block: nn.Module) -> bool:
     """Whether the block may call a function with `sparse=True`, such as `F.embedding`."""
     return not _names(block).isdisjoint({"sparse", "sparse_grad"})

@@ -25,6 +25,22 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from typing_extensions import override
 
+from pipeline.models.tensor_subclasses import flattened
+
+STORED_BYTES = "_stored_bytes"  # an attribute of a meta tensor: the `stored_bytes` of the one that it stands for
+
+
+def stored_bytes(tensor: Tensor) -> int:
+    """Return the bytes of a tensor's values as they are stored, which for a quantised subclass is not `nbytes`."""
+    known: int | None = getattr(tensor, STORED_BYTES, None)
+    return sum(each.numel() * each.element_size() for each in _plain_tensors(tensor)) if known is None else known
+
+
+def _plain_tensors(tensor: Tensor) -> Iterable[Tensor]:
+    if tensor.is_sparse:
+        return tensor._indices(), tensor._values()
+    return flattened({"": tensor}).values()
+
 
 class LiveBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Dispatch mode that counts the storage of every tensor that torch returns, until it is freed.
@@ -32,6 +48,7 @@ class LiveBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
     Attributes:
         now: bytes currently alive.
         most: the peak of `now`.
+        history: `now` after each operation.
     """
 
     supports_higher_order_operators = True  # such as flex_attention
@@ -39,9 +56,10 @@ class LiveBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
     def __init__(self, *before: Tensor) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.now = self.most = 0
+        self.history: list[int] = []
         self._known: set[int] = set()
         for tensor in before:
-            self._see(tensor, size=0)
+            self._see(tensor, counts=False)
 
     @override
     def __torch_dispatch__(
@@ -50,12 +68,16 @@ class LiveBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
         result = func(*args, **(kwargs or {}))
         for leaf in tree_leaves(result):
             if isinstance(leaf, Tensor):
-                self._see(leaf, size=leaf.untyped_storage().nbytes())
+                self._see(leaf, counts=True)
+        self.history.append(self.now)
         return result
 
-    def _see(self, tensor: Tensor, *, size: int) -> None:
-        storage = tensor.untyped_storage()
-        key = storage._cdata
+    def _see(self, tensor: Tensor, *, counts: bool) -> None:
+        for each in _plain_tensors(tensor):
+            self._see_storage(each.untyped_storage(), counts=counts)
+
+    def _see_storage(self, storage: torch.UntypedStorage, *, counts: bool) -> None:
+        key, size = storage._cdata, storage.nbytes() * counts
         if key in self._known:
             return
         self._known.add(key)

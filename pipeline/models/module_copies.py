@@ -13,6 +13,8 @@ import torch
 from torch import Tensor, nn
 from torch._subclasses.fake_tensor import FakeTensor, unset_fake_temporarily
 
+from pipeline.models.memory_tracker import STORED_BYTES, stored_bytes
+
 _CONTAINERS = (OrderedDict, dict, list, set)
 
 
@@ -55,6 +57,7 @@ def without_data(module: nn.Module, twins: MutableMapping[Tensor, Tensor]) -> nn
         if value not in twins:
             empty = torch.empty(value.shape, dtype=value.dtype, device="meta")
             twins[value] = nn.Parameter(empty, value.requires_grad) if isinstance(value, nn.Parameter) else empty
+            setattr(twins[value], STORED_BYTES, stored_bytes(value))
         return twins[value]
 
     return with_tensors(module, twin)

@@ -130,7 +130,7 @@ class BlockCost:
         activation_bytes: what autograd saves for one micro-batch, including the block's outputs but not its inputs, so
             that the values of consecutive blocks add up. None if the file does not have it.
         workspace_bytes: further temporary memory, including gradients. None if the file does not have it.
-        largest_bytes: the size of the largest parameter.
+        largest_bytes: the size of the largest trained parameter.
         update_s: the optimiser step for the block's parameters, once per update.
         frozen_bytes: the part of `parameter_bytes` that is not trained, and so not averaged. None if there is none.
         output_float32, output_float16: the shares of `output_bytes` in large tensors of float32 and of 16-bit floats,
@@ -149,6 +149,10 @@ class BlockCost:
     frozen_bytes: int | None = None
     output_float32: float | None = None
     output_float16: float | None = None
+
+    @property
+    def trained_bytes(self) -> int:
+        return self.parameter_bytes - (self.frozen_bytes or 0)
 
     def sent_bytes(self, compression: str | None) -> int:
         """Return the size of the block's output under this --activation-compression."""

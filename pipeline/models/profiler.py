@@ -30,8 +30,10 @@ from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs, pack, to_outputs, unpack, writable
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.layered import Block, LayeredModel, Tensors
-from pipeline.models.memory_tracker import LiveBytes, peak_allocated_bytes
+from pipeline.models.memory_tracker import LiveBytes, peak_allocated_bytes, stored_bytes
 from pipeline.models.profile_file import BlockCost, Conditions, Profile, TiedSize, profile_of, read_profile_file
+from pipeline.models.quantised import scale_bytes
+from pipeline.models.replay.batch import count_elements
 from pipeline.models.shared import shared_parameters
 
 # Upper estimates of activation bytes per unit of a block and element of the input, with observed values.
@@ -219,23 +221,66 @@ def block_sizes(
         return None
 
 
-def extrapolated_sizes(
-    model: LayeredModel, *, batch: int, autocast: torch.dtype | None = None, device: torch.device = CPU
-) -> list[BlockCost]:
-    """Measure each block's memory for 2 and 4 real samples, and extend it linearly to `batch`; all times are 0."""
+class SizeProbe:
+    """Measures each block's memory on up to three real samples, and extends it to any batch; all times are 0.
 
-    def measured(size: int) -> list[BlockCost]:
-        with kept_generators(device), model.scratch(device) as blocks:
-            return _sizes_of_blocks(model, blocks, _sample(model, size, device), autocast, None)
+    The bytes that are alive after each operation grow linearly with the input, but their peak does not: in a small
+    batch it is the weights' gradients, in a large one the logits. So the peak is taken after extending.
 
-    def extended(two: BlockCost, four: BlockCost) -> BlockCost:
-        sizes = {
-            name: getattr(four, name) + max(0, getattr(four, name) - getattr(two, name)) * (batch - 4) // 2
-            for name in ("output_bytes", "activation_bytes", "workspace_bytes")
-        }
-        return replace(four, **sizes)
+    Args:
+        sample_elements: the input elements of a long sample, to which the others of its batch may be padded.
+    """
 
-    return measured(batch) if batch <= 4 else list(map(extended, measured(2), measured(4)))
+    def __init__(
+        self,
+        model: LayeredModel,
+        device: torch.device = CPU,
+        autocast: torch.dtype | None = None,
+        *,
+        sample_elements: int = 0,
+    ) -> None:
+        self._model, self._device, self._autocast, self._sample_elements = model, device, autocast, sample_elements
+        self._measured: dict[int, tuple[list[BlockCost], dict[str, list[int]]]] = {}
+
+    def sizes(self, batch: int, *, is_linear: bool = True) -> list[BlockCost]:
+        """Return the sizes for this many samples; unless memory `is_linear` in them, by running as many elements."""
+        if not is_linear:
+            return self._measure(max(batch, round(batch * batch * self._sample_elements / self._elements(batch))))[0]
+        if batch <= 3 and self._elements(batch) >= batch * self._sample_elements:
+            return self._measure(batch)[0]
+        (small, before), (large, after) = self._measure(2), self._measure(3)
+        two, three = self._elements(2), self._elements(3)
+        if three <= two:  # the batch has no rows to repeat
+            return large
+        further = (max(batch * self._sample_elements, batch * three / 3) - three) / (three - two)
+
+        def extend(one: int | None, other: int | None) -> int:
+            return max(0, round((other or 0) + max(0, (other or 0) - (one or 0)) * further))
+
+        found = []
+        for index, (one, other) in enumerate(zip(small, large, strict=True)):
+            name = small[index if (earlier := self._model.repeated_block(index)) is None else earlier].name
+            first, second = before[name], after[name]
+            peak = max(map(extend, first, second)) if len(first) == len(second) else extend(max(first), max(second))
+            kept, output = (
+                extend(one.activation_bytes, other.activation_bytes),
+                extend(one.output_bytes, other.output_bytes),
+            )
+            found.append(
+                replace(other, output_bytes=output, activation_bytes=kept, workspace_bytes=max(0, peak - kept))
+            )
+        return found
+
+    def _elements(self, batch: int) -> int:
+        return count_elements(self._model.sample(batch))
+
+    def _measure(self, batch: int) -> tuple[list[BlockCost], dict[str, list[int]]]:
+        if batch not in self._measured:
+            model, device, histories = self._model, self._device, dict[str, list[int]]()
+            with kept_generators(device), model.scratch(device) as blocks:
+                costs = _sizes_of_blocks(model, blocks, _sample(model, batch, device), self._autocast, None, histories)
+            self._measured[batch] = costs, histories
+        return self._measured[batch]
 
 
 def _sizes_of_blocks(
@@ -244,11 +289,15 @@ def _sizes_of_blocks(
     tensors: Tensors,
     autocast: torch.dtype | None,
     loss: Callable[[Tensors], Tensor] | None,
+    histories: dict[str, list[int]] | None = None,
 ) -> list[BlockCost]:
+    """Return the blocks' sizes; `histories` gets the `LiveBytes.history` of each that is measured, by name."""
+
     def measure(
         block: Block, _: nn.Module, module: nn.Module, inputs: Tensors, finish: Callable[[Tensors], Tensor] | None
     ) -> tuple[Tensors, BlockCost]:
-        kept, more = _memory(module, inputs, autocast, finish)
+        history = None if histories is None else histories.setdefault(block.name, [0])
+        kept, more = _memory(module, inputs, autocast, finish, history)
         outputs = _as_leaves(_forward(module, _as_leaves(inputs), autocast, None)[0])
         return outputs, _sizes(block.name, module, outputs, kept, more)
 
@@ -269,12 +318,12 @@ def guessed_sizes(model: LayeredModel, *, batch: int) -> list[BlockCost]:
 
 
 def _sizes(name: str, module: nn.Module, outputs: Tensors, kept: int, more: int | None) -> BlockCost:
-    each = [_bytes([parameter]) for parameter in module.parameters()]
-    frozen = _bytes(parameter for parameter in module.parameters() if not parameter.requires_grad)
+    weights = _weight_bytes(module)
+    each = [_bytes([parameter]) for parameter in module.parameters() if parameter.requires_grad]
     large, total = [x for x in outputs if x.is_floating_point() and x.numel() >= MIN_VALUES], _bytes(outputs)
     wide, half = _bytes(x for x in large if x.itemsize > 2), _bytes(x for x in large if x.itemsize == 2)
     return BlockCost(
-        name, 0.0, 0.0, total, sum(each), kept, more, max(each, default=0), frozen_bytes=frozen or None,
+        name, 0.0, 0.0, total, weights, kept, more, max(each, default=0), frozen_bytes=weights - sum(each) or None,
         output_float32=None if wide + half == total else wide / total, output_float16=half / total if half else None,
     )  # fmt: skip
 
@@ -350,8 +399,9 @@ def _memory(
     tensors: Tensors,
     autocast: torch.dtype | None,
     loss: Callable[[Tensors], Tensor] | None,
+    history: list[int] | None = None,
 ) -> tuple[int, int]:
-    """Return the bytes saved from forward to backward, and the additional temporary peak."""
+    """Return the bytes saved from forward to backward, and the additional temporary peak; add to `history`."""
     inputs = _as_leaves(tensors, copy=True)
     wanted = [tensor for tensor in (*inputs, *module.parameters()) if tensor.requires_grad]
     with LiveBytes(*inputs, *module.parameters(), *module.buffers()) as live:
@@ -363,6 +413,8 @@ def _memory(
             torch.autograd.backward(edges, gradients)
     for tensor in wanted:
         tensor.grad = None
+    if history is not None:
+        history += live.history
     return kept, live.most - kept
 
 
@@ -387,8 +439,12 @@ def _synchronised_clock(clock: Callable[[], float], device: torch.device) -> Cal
     return read
 
 
+def _weight_bytes(module: nn.Module) -> int:
+    return _bytes(module.parameters()) + scale_bytes(module)
+
+
 def _bytes(tensors: Iterable[Tensor]) -> int:
-    return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
+    return sum(map(stored_bytes, tensors))
 
 
 def load_profile(
@@ -424,7 +480,7 @@ def _mismatch(path: Path, what: str) -> UserError:
 def blocks_and_sizes(model: LayeredModel) -> tuple[tuple[str, int], ...]:
     """Return the name and the parameter bytes of each block."""
     return tuple(
-        (block.name, _bytes(module.parameters())) for block, module in zip(model.blocks, model.skeletons, strict=True)
+        (block.name, _weight_bytes(module)) for block, module in zip(model.blocks, model.skeletons, strict=True)
     )
 
 

@@ -45,6 +45,7 @@ class Reachable:
         code: name -> a function, such as the loss.
         functions: whether to follow hooks, closures and globals.
         skip: modules that are not looked into.
+        libraries: also look into the objects of libraries that containers hold.
 
     Attributes:
         holders: name -> a container, a variable, a closure cell or a random generator. A module's attributes have the
@@ -59,11 +60,12 @@ class Reachable:
         *,
         functions: bool = True,
         skip: Iterable[nn.Module] = (),
+        libraries: bool = False,
     ) -> None:
         self.holders: dict[str, Any] = {}
         self.tensors: dict[int, tuple[str, Tensor]] = {}
         self.modules: dict[int, tuple[str, nn.Module]] = {}
-        self._functions = functions
+        self._functions, self._libraries = functions, libraries
         self._data: set[int] = set()  # the ids of objects of libraries that are looked into
         self._seen: set[object] = {id(part) for module in skip for part in module.modules()}
         pending = deque((name, part, 0) for name, part in (() if model is None else model.named_modules()))
@@ -92,6 +94,7 @@ class Reachable:
             yield from self._visit_object(name, value) if isinstance(value, nn.Parameter) and not value.is_meta else ()
         elif (
             id(value) in self._data
+            or (self._libraries and _is_library_object(value))
             or isinstance(value, nn.Module | SimpleNamespace)
             or (_is_users(type(value)) and hasattr(value, "__dict__"))
         ):
@@ -153,11 +156,18 @@ def _joined(path: str, name: object) -> str:
 
 def _is_data_of(holder: Any, value: Any) -> bool:
     """Whether an attribute is a dataclass, holds tensors, or comes from the same library as its holder."""
-    package = str(type(value).__module__).partition(".")[0]
-    if callable(value) or not hasattr(value, "__dict__") or _is_ours(package) or package in sys.stdlib_module_names:
+    if not _is_library_object(value):
         return False
+    package = str(type(value).__module__).partition(".")[0]
     is_related = package != "torch" and package == str(type(holder).__module__).partition(".")[0]
     return is_related or is_dataclass(value) or any(isinstance(each, Tensor) for each in vars(value).values())
+
+
+def _is_library_object(value: Any) -> bool:
+    package = str(type(value).__module__).partition(".")[0]
+    return hasattr(value, "__dict__") and not (
+        callable(value) or _is_ours(package) or package in sys.stdlib_module_names
+    )
 
 
 def _is_ours(module: str | None) -> bool:

@@ -1,7 +1,7 @@
 """The automatic partition: balance the stages of a given layout by the planner's cost model (`cost_tables.py`).
 
 A pipeline's throughput is that of its slowest stage. As in PipeDream (Narayanan et al., 2019, section 3.1), dynamic
-programming finds the partition whose slowest stage is fastest.
+programming finds the partition whose slowest stage is fastest, among those that fit in memory.
 """
 
 from __future__ import annotations
@@ -13,9 +13,11 @@ import numpy as np
 
 from pipeline.core.io.formatting import numeric_table
 from pipeline.models.partition import block_rows, milliseconds, stage_ranges
-from pipeline.planning.cost_tables import CostTables
+from pipeline.planning.cost_tables import CostTables, Floats
 from pipeline.planning.dp_partition import balanced_partition
 from pipeline.planning.problem import Assignment, Problem
+
+MAX_LOAD = 0.85  # of a device's memory; the rest is for the runtime, fragmentation and the estimate's error
 
 
 @dataclass(frozen=True)
@@ -53,11 +55,17 @@ class LayoutCosts:
         self._times = self._tables.slowest_times(assignment)
         self._blocks = problem.kinds[0].costs[strategy.microbatches]
 
-    def balanced(self) -> tuple[int, ...]:
-        """Return the blocks per stage that minimise the time of the slowest stage; there must be enough blocks."""
-        ends = balanced_partition(self._times)
-        assert ends is not None, "memory is unlimited"
-        return tuple(end - start for start, end in zip((0, *ends), ends, strict=False))
+    def balanced(self, loads: Floats | None = None) -> tuple[int, ...]:
+        """Return the blocks per stage that minimise the time of the slowest stage; there must be enough blocks.
+
+        Args:
+            loads: (stage, i, j) shares of the devices' memory. No stage then takes more than `MAX_LOAD`, or else more
+                than it must.
+        """
+        if loads is None:
+            return counts_of(self._times)
+        least = max(loads[stage, i, j] for stage, (i, j) in enumerate(stage_ranges(counts_of(loads))))
+        return counts_of(np.where(loads <= max(MAX_LOAD, least), self._times, np.inf))
 
     def stages(self, counts: Sequence[int]) -> tuple[StageCost, ...]:
         """Return the cost of each stage of a partition, on the slowest of its devices."""
@@ -83,6 +91,13 @@ class LayoutCosts:
             rows.append((f"{number}: {each.first} .. {each.last}", str(count), *map(milliseconds, seconds)))
         summary = f"imbalance (slowest stage / mean): {imbalance(stages):.2f}"
         return f"{numeric_table(blocks)}\n\n{numeric_table(rows)}\n{summary}"
+
+
+def counts_of(costs: Floats) -> tuple[int, ...]:
+    """Return the blocks per stage that minimise the largest of the stages' costs, (stage, i, j)."""
+    ends = balanced_partition(costs)
+    assert ends is not None, "there are enough blocks"
+    return tuple(end - start for start, end in zip((0, *ends), ends, strict=False))
 
 
 def imbalance(stages: Sequence[StageCost]) -> float:

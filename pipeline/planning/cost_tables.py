@@ -12,15 +12,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import accumulate, pairwise
 
 import numpy as np
 from numpy.typing import NDArray
 
 from pipeline.core.memory_footprint import NO_FOOTPRINT
+from pipeline.models.memory_terms import block_memory
 from pipeline.planning.problem import Assignment, Problem, Strategy, free_links
 from pipeline.schedules.pipeline_spec import PipelineSpec
-from pipeline.schedules.program import peak_versions, recomputed_stages, updates_of
+from pipeline.schedules.program import MAX_KEPT_BY_LAYER, peak_versions, recomputed_stages, updates_of
 
 Floats = NDArray[np.float64]
 Indices = NDArray[np.int64]
@@ -45,19 +47,22 @@ class CostTables:
         self.seconds = np.stack(
             [_spans([b.forward_s + b.backward_s for b in kind.costs[parts]], np.inf) for kind in problem.kinds]
         )
-        self.weights = _spans([block.parameter_bytes for block in blocks])
-        self.kept = _spans([b.output_bytes if b.activation_bytes is None else b.activation_bytes for b in blocks])
+        known = [b if b.activation_bytes is not None else replace(b, activation_bytes=b.output_bytes) for b in blocks]
+        terms = block_memory(known, recompute=problem.recompute)
+        self.weights, self.kept = _spans([each.weights for each in terms]), _spans([each.kept for each in terms])
+        self._gradients = _spans([each.trained for each in terms])
+        self._largest = _largest([each.largest for each in terms])
         self.entering = np.array([problem.input_bytes / parts, *(b.output_bytes for b in blocks[:-1]), 0.0])
         crossing = (block.sent_bytes(problem.activation_compression) for block in blocks[:-1])
         self._between_hosts = np.array([self.entering[0], *crossing, 0.0])
-        self._workspace = _largest([block.workspace_bytes or 0 for block in blocks])
+        self._workspace = _largest([each.workspace + each.largest for each in terms])
         lent = [each for each in problem.tied if not each.frozen]
         self._lent = _spans([sum(each.nbytes for each in lent if each.owner == block.name) for block in blocks])
         self._borrowed = _spans([sum(each.nbytes for each in lent if each.borrower == block.name) for block in blocks])
         self._forwards = np.stack([_spans([b.forward_s for b in kind.costs[parts]]) for kind in problem.kinds])
         updates = np.stack([_spans([b.update_s for b in kind.costs[parts]]) for kind in problem.kinds])
         self.updates: Floats = updates / problem.accumulate
-        self._trained = self.weights - self._borrowed - _spans([block.frozen_bytes or 0 for block in blocks])
+        self._trained = self._gradients - self._borrowed
         self._exchanges = 1 / (problem.accumulate * strategy.local_steps)  # per batch
         self._recomputed: dict[int, set[int]] = {}
         self.memory_limit = np.array([kind.memory_bytes for kind in problem.kinds])
@@ -69,18 +74,20 @@ class CostTables:
         key = stages, replicas > 1
         if key not in self._needs:
             versions, in_flight, split = np.array(self.held(stages), np.float64).T[:, :, None, None]
-            sync, weights = self.strategy.footprint if replicas > 1 else NO_FOOTPRINT, self.weights
+            sync, trained = self.strategy.footprint if replicas > 1 else NO_FOOTPRINT, self._trained
             entering, leaving = self.entering[:, None], self.entering[None, :]
             messages = 2 * leaving + entering * (np.arange(stages) > 0)[:, None, None]
             messages = messages + (stages > 1) * (versions + 1) * self._lent
             if self.problem.ordered:  # at most this many tied gradients or weights are received ahead of their use
                 messages = messages + max(0, versions.max() - 2) * (self._lent + self._borrowed)
-            waiting = (in_flight - 1) * (entering if self.problem.recompute else entering + self.kept)
-            recorded = split * (entering + self.kept) + self.problem.recompute * np.maximum(0, split - 1) * self.kept
-            backward = (1 + sync.kept) * weights + waiting + recorded + entering + self.kept + self._workspace
-            update = (1 + sync.exchange) * weights + waiting
-            worst = np.maximum(np.maximum(backward, update), sync.stop * weights)
-            self._needs[key] = (versions + self.problem.moments) * weights + worst + messages
+            kept = entering + self.kept
+            whole = self.problem.recompute & (in_flight - split > MAX_KEPT_BY_LAYER)
+            waiting = (in_flight - 1 - split) * np.where(whole, entering, kept) + split * kept
+            backward = sync.kept * trained + waiting + (split + 1) * kept + self._workspace
+            scratch = self.problem.scratch.of_all * trained + self.problem.scratch.of_largest * self._largest
+            update = sync.exchange * trained + waiting + scratch
+            worst = np.maximum(self._gradients + np.maximum(backward, update), sync.stop * trained)
+            self._needs[key] = self.weights + (versions - 1 + self.problem.moments) * trained + worst + messages
         return self._needs[key]
 
     def held(self, stages: int) -> list[tuple[int, int, int]]:
@@ -90,8 +97,8 @@ class CostTables:
 
     def passes(self, stage: int, stages: int) -> Floats:
         """Return (kind, i, j) seconds per batch of a stage's forwards and backwards, with recomputation and bubble."""
-        again = self.problem.recompute and stage in self._recomputed_of(stages)
-        return (self.seconds + self._forwards if again else self.seconds) * self.strategy.steps(stages)
+        again = 1 + (stage in self._recomputed_of(stages)) if self.problem.recompute else 0
+        return (self.seconds + again * self._forwards) * self.strategy.steps(stages)
 
     def averaging(self, replicas: int) -> Floats:
         """Return (kind, i, j) seconds per batch that a device spends on averaging instead of computing."""

@@ -88,7 +88,7 @@ def _scaled(measured: Sequence[DeviceCosts], samples: int, speed: float) -> tupl
             backward_s=cost.backward_s * share / speed,
             output_bytes=round(cost.output_bytes * share),
             activation_bytes=size(cost.activation_bytes),
-            workspace_bytes=size(cost.workspace_bytes, fixed=cost.parameter_bytes),  # includes the gradients
+            workspace_bytes=size(cost.workspace_bytes, fixed=cost.trained_bytes),  # includes the gradients
             update_s=cost.update_s / speed,
         )
         for cost in nearest.costs

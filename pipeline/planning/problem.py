@@ -8,6 +8,7 @@ from functools import cached_property
 from math import inf
 
 from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
+from pipeline.models.memory_terms import NO_SCRATCH, StepScratch
 from pipeline.models.profile_file import BlockCost, SharedCores, TiedSize
 from pipeline.placement import Device
 from pipeline.schedules.orders import Schedule, schedule_of
@@ -117,9 +118,9 @@ class Problem:
 
     Attributes:
         devices: each device with the index of its kind.
-        moments: the optimiser's state tensors per parameter.
+        moments: the optimiser's state, in copies of the trained weights.
         input_bytes: of a whole batch at the first stage.
-        recompute: whether micro-batches in flight keep only their inputs.
+        recompute: whether layers keep only their inputs.
         accumulate: the batches per update.
         stage_bytes_per_s: a limit on every link between two stages, also inside a host.
         activation_compression: of the messages between stages on different hosts.
@@ -129,7 +130,8 @@ class Problem:
     kinds: tuple[DeviceKind, ...]
     devices: tuple[tuple[Device, int], ...]
     strategies: tuple[Strategy, ...]
-    moments: int = 1
+    moments: float = 1
+    scratch: StepScratch = NO_SCRATCH
     input_bytes: int = 0
     tied: tuple[TiedSize, ...] = ()
     recompute: bool = False

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from typing_extensions import override
 
+from pipeline.core.config.base import FIT
 from pipeline.core.config.optimizer import OptimizerConfig
 from pipeline.core.config.training import TrainingConfig
 from pipeline.core.options.flags import flag
@@ -35,7 +38,10 @@ class ScheduleConfig(TrainingConfig):
         None, "virtual stages per worker, for interleaved and zb-interleaved (default: 2)", metavar="V", ge=1
     )
     microbatches: int | None = flag(
-        None, "micro-batches per batch, for schedules that split batches (default: 4)", metavar="M", ge=1
+        None,
+        "micro-batches per batch, for schedules that split batches (default: 4; fit and Pipeline choose it)",
+        metavar="M",
+        ge=1,
     )
     batchnorm: str = flag(
         "microbatch",
@@ -93,6 +99,11 @@ class ScheduleConfig(TrainingConfig):
             )
 
     @property
+    def chooses_microbatches(self) -> bool:
+        """Whether `fit` or `Pipeline` has yet to choose the number of micro-batches."""
+        return self.task == FIT and self.microbatches is None and self.pipeline in SPLITTING
+
+    @property
     def num_microbatches(self) -> int:
         """Micro-batches per batch: as given; else 4 (at most the batch size) if the schedule splits batches, or 1."""
         if self.microbatches is not None:
@@ -108,6 +119,13 @@ class ScheduleConfig(TrainingConfig):
         """Return a spec that says only which of a pipeline's `workers` holds which stage."""
         each = self.num_stages_per_worker
         return PipelineSpec(stages=workers * each, stages_per_worker=each, v_shaped=self.pipeline in V_SHAPED)
+
+
+def stored_microbatches(stored: Mapping[str, Any]) -> int | None:
+    """Return the micro-batches per batch of a run with these migrated settings; None if it did not split batches."""
+    smallest: int = min(stored["batch_sizes"] or [stored["batch_size"]])
+    count: int | None = stored["microbatches"]
+    return count or (min(DEFAULT_MICROBATCHES, smallest) if stored["pipeline"] in SPLITTING else None)
 
 
 def staleness_warning(schedule: ScheduleConfig, optimizer: OptimizerConfig, *, stages: int) -> str:

@@ -29,6 +29,8 @@ from pipeline.schedules.passes import (
 )
 from pipeline.schedules.pipeline_spec import Partner, PipelineSpec
 
+MAX_KEPT_BY_LAYER = 8  # micro-batches in flight; with more, the inputs of all their layers outweigh one whole forward
+
 
 def updates_of(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterable[int]) -> Program:
     """Return one worker's forwards, backwards and updates, without any communication."""
@@ -133,8 +135,8 @@ def max_in_flight(schedule: Schedule, spec: PipelineSpec, worker: int) -> Mappin
 
 
 def recomputed_stages(schedule: Schedule, spec: PipelineSpec, worker: int) -> set[int]:
-    """Return this worker's stages that `--recompute` applies to: those with several micro-batches in flight."""
-    return {stage for stage, most in max_in_flight(schedule, spec, worker).items() if most > 1}
+    """Return this worker's stages that, under `--recompute`, repeat whole forwards as well as each layer's."""
+    return {stage for stage, most in max_in_flight(schedule, spec, worker).items() if most > MAX_KEPT_BY_LAYER}
 
 
 def peak_versions(order: Iterable[Action]) -> int:

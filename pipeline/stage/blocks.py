@@ -24,7 +24,7 @@ class StageOptions:
     Attributes:
         amp: the autocast dtype, or None for full precision.
         loss_scale: the initial loss scale under float16; it doubles after `loss_scale_growth` updates without overflow.
-        recompute: store only the inputs of micro-batches in flight, and repeat their forward before the backward.
+        recompute: store only the inputs of layers, and repeat each layer's forward in its backward.
         deferred_batchnorm: compute running statistics over whole batches.
         decay_norm_and_bias: whether weight decay applies to one-dimensional parameters.
         max_norm: the gradient norm to clip to.

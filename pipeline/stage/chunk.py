@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from pipeline.models.boundary import Call
 from pipeline.models.criterion import Criterion
 from pipeline.models.replay.blocks import Segment
-from pipeline.models.replay.intercept import UnitSeeds
+from pipeline.models.replay.intercept import Unit, UnitSeeds
 from pipeline.stage.blocks import BlockModule
-from pipeline.stage.recompute import ForwardState
+from pipeline.stage.recompute import ForwardState, Layer, LayerRecomputation
 from pipeline.stage.split_backward import WeightGradients
 from pipeline.stage.weights import Version
 from pipeline.transport.protocol import Tensors
@@ -32,6 +34,7 @@ class InFlight:
     postponed: WeightGradients | None = None  # between the halves of a split backward
     seeds: UnitSeeds | None = None  # of a cut model's forward
     rewind: Callable[[], None] | None = None  # restores the state that its forward saw, to recompute it
+    recomputation: LayerRecomputation | None = None  # of its layers
 
 
 @dataclass
@@ -42,7 +45,7 @@ class Chunk:
         blocks: in order, already on their device.
         first: whether it is the model's first stage, whose inputs need no gradient.
         criterion: the loss on the last stage, None elsewhere.
-        window: the peak number of micro-batches in flight; with 1, nothing is recomputed.
+        window: the peak number of micro-batches in flight.
     """
 
     blocks: Sequence[BlockModule]
@@ -52,8 +55,33 @@ class Chunk:
     in_flight: dict[int, InFlight] = field(default_factory=dict, init=False)
     steps: list[tuple[int, Call]] = field(default_factory=list, init=False)  # (block index, callable)
     segment: Segment | None = field(default=None, init=False)  # replaces `steps` for the blocks of a cut model
-    state: ForwardState | None = field(default=None, init=False)  # set if forwards are recomputed
+    state: ForwardState | None = field(default=None, init=False)  # set if whole forwards are recomputed
+    layers: dict[Any, Layer] = field(default_factory=dict, init=False)  # that are recomputed, by unit or block index
+    recomputation: LayerRecomputation | None = field(default=None, init=False)  # during a forward
 
     @property
     def modules(self) -> list[tuple[str, nn.Module]]:
         return [(block.prefix, block.module) for block in self.blocks]
+
+    @contextmanager
+    def recomputing(self, entry: InFlight, device: torch.device) -> Iterator[None]:
+        """Context of a micro-batch's forward, whose `layers` its backward is to recompute."""
+        if entry.recomputation is not None:  # the whole forward is being repeated
+            entry.recomputation.close()
+        self.recomputation = entry.recomputation = LayerRecomputation(device) if self.layers else None
+        try:
+            yield
+        finally:
+            self.recomputation = None
+            if entry.recomputation is not None:
+                entry.recomputation.end_forward()
+
+    def call_layer(self, key: Any, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a unit or a block, so that the backward recomputes it if it is one of `layers`."""
+        if self.recomputation is None:
+            return function(*args, **kwargs)
+        return self.recomputation.call(self.layers.get(key), function, *args, **kwargs)
+
+    def call_unit(self, unit: Unit, call: Any) -> Any:
+        """The `Compute` of the segment; `call` is a `functools.partial`."""
+        return self.call_layer(unit, call.func, *call.args, **call.keywords)

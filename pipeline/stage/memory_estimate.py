@@ -1,11 +1,13 @@
 """Estimate a worker's peak memory from its blocks' costs and its program, before anything is started.
 
-weights         the newest version of all parameters
+weights         the newest version of all parameters; frozen ones count only here
 versions        older versions, for micro-batches that are in flight across updates
-optimiser       moments, each as large as the weights
+optimiser       its state, and the temporaries of its step if that is the peak
 gradients       ┐ at the moment when their sum peaks: in a backward, an update or at a sync point
 activations     │ of micro-batches in flight, plus the workspace of one block's backward
 communication   ┘ messages in transit, and the synchroniser's state and buffers
+
+Validation runs the same micro-batches without gradients or saved activations, so it is never the peak.
 """
 
 from __future__ import annotations
@@ -13,9 +15,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
+from functools import cached_property
 
 from pipeline.core.actions import BACKWARD_SHARES, Action, Op
 from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
+from pipeline.models.memory_terms import NO_SCRATCH, BlockMemory, StepScratch, block_memory
 from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.schedules.orders import Schedule
 from pipeline.schedules.pipeline_spec import Partner, PipelineSpec, TieLink
@@ -42,18 +46,19 @@ class WorkerMemory:
 class _HeldStage:
     """One stage's blocks, and the bytes of its input (`entering`) and output (`leaving`; 0 on the last stage)."""
 
-    blocks: Sequence[BlockCost]
+    names: Sequence[str]
+    blocks: Sequence[BlockMemory]
     entering: int
     leaving: int
 
-    @property
-    def weights(self) -> int:
-        return sum(block.parameter_bytes for block in self.blocks)
+    @cached_property
+    def trained(self) -> int:
+        return sum(block.trained for block in self.blocks)
 
-    @property
+    @cached_property
     def kept(self) -> int:
         """The bytes that one micro-batch holds from its forward to its backward."""
-        return self.entering + sum(block.activation_bytes or 0 for block in self.blocks)
+        return self.entering + sum(block.kept for block in self.blocks)
 
     @property
     def recorded(self) -> int:
@@ -63,18 +68,14 @@ class _HeldStage:
     def backward(self, *, fresh: bool) -> Iterator[tuple[int, int]]:
         """Yield (gradient bytes, activation bytes) of one micro-batch during each block's backward, last block first.
 
-        `fresh` means that no gradients have been accumulated yet, so only those of the later blocks exist.
+        `fresh` means that no gradients have been accumulated yet, so only those of the later blocks exist. Otherwise a
+        new gradient briefly coexists with the accumulated one.
         """
         kept, done = self.kept + self.leaving, 0  # the outputs live until the backward ends
         for block in reversed(self.blocks):
-            done += block.parameter_bytes
-            workspace = max(
-                0, (block.workspace_bytes or 0) - block.parameter_bytes
-            )  # both figures include its gradients
-            if not fresh:
-                workspace += block.largest_bytes  # a new gradient briefly coexists with the accumulated one
-            yield done if fresh else self.weights, kept + workspace
-            kept -= block.activation_bytes or 0
+            done += block.trained
+            yield (done, kept + block.workspace) if fresh else (self.trained, kept + block.workspace + block.largest)
+            kept -= block.kept
 
 
 def estimate_memory(
@@ -84,7 +85,8 @@ def estimate_memory(
     spec: PipelineSpec,
     worker: int,
     *,
-    moments: int = 1,
+    moments: float = 1,
+    scratch: StepScratch = NO_SCRATCH,
     footprint: Footprint = NO_FOOTPRINT,
     tied: Sequence[TiedSize] = (),
     input_bytes: int = 0,
@@ -95,25 +97,30 @@ def estimate_memory(
     Args:
         costs: per block; one without `activation_bytes` is counted without activations.
         counts: blocks per stage.
-        moments: optimiser state tensors per parameter: 1 for SGD with momentum, 2 for AdamW.
+        moments: the optimiser's state, in copies of the trained weights: 1 for SGD with momentum, 2 for AdamW.
         footprint: the synchroniser's memory.
         input_bytes: the size of one micro-batch at the first stage.
-        recompute: forwards are recomputed, and store only their inputs.
+        recompute: layers are recomputed, and store only their inputs.
     """
-    held = _held(costs, counts, spec, worker, input_bytes)
-    names = {block.name for stage in held.values() for block in stage.blocks}
-    weights = sum(stage.weights for stage in held.values())
-    weights -= sum(each.nbytes for each in tied if each.borrower in names)  # tied parameters count at their owner
+    held = _held(costs, counts, spec, worker, input_bytes, recompute=recompute)
+    names = {name for stage in held.values() for name in stage.names}
+    blocks = [block for stage in held.values() for block in stage.blocks]
+    again = [each for each in tied if each.borrower in names]  # tied parameters count at their owner
+    weights = sum(block.weights for block in blocks) - sum(each.nbytes for each in again)
+    trained = sum(block.trained for block in blocks) - sum(each.nbytes for each in again if not each.frozen)
+    in_step = round(scratch.of_all * trained + scratch.of_largest * max(block.largest for block in blocks))
     borrowed = {each.name: each for each in tied if each.borrower in names and each.owner not in names}.values()
     feed = range(2 * spec.microbatches * spec.accumulate * spec.stages)  # long enough to reach the steady state
     steady = replace(spec, batches_per_epoch=None, first=0)
     versions = peak_versions(updates_of(schedule, steady, worker, feed))
     recomputed = recomputed_stages(schedule, steady, worker) if recompute else set()
     training = (
-        (gradients, activations, weights * (footprint.exchange if op is Op.UPDATE else footprint.kept))
+        (min(gradients, trained), activations, in_step, trained * footprint.exchange)
+        if op is Op.UPDATE
+        else (gradients, activations, 0, trained * footprint.kept)
         for op, gradients, activations in _candidate_peaks(held, schedule, steady, worker, feed, recomputed)
     )
-    gradients, activations, exchanged = max((*training, (0, 0, weights * footprint.stop)), key=sum)
+    gradients, activations, stepping, exchanged = max((*training, (0, 0, 0, trained * footprint.stop)), key=sum)
     # One copy is being received. Without flushes, sent copies also wait for a peer that is some updates away.
     links = bytes_by_link(tied, [cost.name for cost in costs], counts, spec)
     lent = sum(versions * nbytes for (owner, _), nbytes in links.items() if owner == worker)
@@ -121,8 +128,8 @@ def estimate_memory(
     ahead = _received_ahead(held, links, schedule, steady, worker, feed) if spec.ordered else 0
     return WorkerMemory(
         weights=weights + sum(each.nbytes for each in borrowed),
-        versions=(versions - 1) * weights,
-        optimiser=moments * weights,
+        versions=(versions - 1) * trained,
+        optimiser=round(moments * trained) + stepping,
         gradients=gradients,
         activations=activations,
         communication=_messages(held, spec) + lent + ahead + round(exchanged),
@@ -144,16 +151,22 @@ def bytes_by_link(
 
 
 def _held(
-    costs: Sequence[BlockCost], counts: Sequence[int], spec: PipelineSpec, worker: int, input_bytes: int
+    costs: Sequence[BlockCost],
+    counts: Sequence[int],
+    spec: PipelineSpec,
+    worker: int,
+    input_bytes: int,
+    *,
+    recompute: bool,
 ) -> dict[int, _HeldStage]:
     """Return a worker's stages, by number."""
-    found = {}
+    found, terms = {}, block_memory(costs, recompute=recompute)
     for stage in spec.stages_of(worker).values():
         start = sum(counts[:stage])
         blocks = costs[start : start + counts[stage]]
         entering = costs[start - 1].output_bytes if start else input_bytes
         leaving = blocks[-1].output_bytes if stage < spec.stages - 1 else 0
-        found[stage] = _HeldStage(blocks, entering, leaving)
+        found[stage] = _HeldStage([each.name for each in blocks], terms[start : start + len(blocks)], entering, leaving)
     return found
 
 
@@ -161,7 +174,8 @@ def _candidate_peaks(
     held: dict[int, _HeldStage], schedule: Schedule, spec: PipelineSpec, worker: int, feed: range, recomputed: set[int]
 ) -> Iterator[tuple[Op, int, int]]:
     """Yield (operation, gradient bytes, activation bytes) at every point of the program that may be the peak."""
-    in_flight, postponed, with_gradients = Counter[int](), Counter[int](), set[int]()
+    persistent = set(held) if spec.replicas > 1 else set()  # the buckets of a reduction are the gradients
+    in_flight, postponed, with_gradients = Counter[int](), Counter[int](), set(persistent)
     waiting = {stage: each.entering if stage in recomputed else each.kept for stage, each in held.items()}
     for action in updates_of(schedule, spec, worker, feed):
         stage, traits = action.stage_on(worker), action.op.traits
@@ -169,9 +183,9 @@ def _candidate_peaks(
             (in_flight if traits.makes_input_gradients else postponed)[stage] -= 1
         others = sum(waiting[each] * count for each, count in in_flight.items())
         others += sum((held[each].kept + held[each].recorded) * count for each, count in postponed.items())
-        other_gradients = sum(held[each].weights for each in with_gradients - {stage})
+        other_gradients = sum(held[each].trained for each in with_gradients - {stage})
         if traits.begins_graph:
-            yield action.op, sum(held[each].weights for each in with_gradients), others + held[stage].kept
+            yield action.op, sum(held[each].trained for each in with_gradients), others + held[stage].kept
             in_flight[stage] += 1
         elif traits.makes_input_gradients or traits.ends_graph:
             others += held[stage].recorded if action.op in BACKWARD_SHARES else 0
@@ -182,8 +196,8 @@ def _candidate_peaks(
             else:
                 postponed[stage] += 1
         elif action.op is Op.UPDATE:
-            yield action.op, sum(held[each].weights for each in with_gradients), others
-            with_gradients.clear()
+            yield action.op, sum(held[each].trained for each in with_gradients), others
+            with_gradients = set(persistent)
 
 
 def _received_ahead(

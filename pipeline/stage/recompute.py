@@ -1,29 +1,54 @@
-"""The state of a stage's modules around a forward that --recompute repeats.
+"""--recompute: run each layer's forward again in its backward, instead of keeping its activations.
 
-The repetition must see the buffers and attributes that the forward saw, such as a codebook or a step count, and must
-not change them a second time.
+A repetition must see the arguments, buffers, attributes and random numbers that the forward saw, such as a cache of
+keys or a codebook, and must not change them a second time. `torch.utils.checkpoint` alone does neither.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import random
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextvars import copy_context
+from functools import cache, partial
+from typing import Any, NamedTuple
+from weakref import WeakSet
 
+import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils.checkpoint import checkpoint
+from torch.utils.weak import WeakIdKeyDictionary
 
+from pipeline.models.forward_code import may_differentiate, may_write_weights
+from pipeline.models.global_rng import kept_generators
+from pipeline.models.replay.blocks import Segment
+from pipeline.models.replay.intercept import Unit, checkpoint_region
 from pipeline.models.snapshot import Reachable, Snapshot
+from pipeline.stage.blocks import BlockModule
+from pipeline.stage.rng import generators_of
 
-_KEPT_TABLES = ("_buffers", "_forward_hooks", "_forward_pre_hooks")  # a forward may add to these
+_KEPT_TABLES = (  # a forward may add to these
+    *("_buffers", "_forward_hooks", "_forward_pre_hooks"),
+    *("_forward_hooks_with_kwargs", "_forward_pre_hooks_with_kwargs"),
+)
 
 
 class ForwardState:
-    """The buffers and attributes of some modules, without their parameters."""
+    """The attributes of some modules, and the values of their buffers.
 
-    def __init__(self, reachable: Reachable) -> None:
-        self._modules = [module for _, module in reachable.modules.values()]
+    Args:
+        layer: the only one of the modules whose tensors a forward writes to, if that is known.
+    """
+
+    def __init__(self, reachable: Reachable, layer: nn.Module | None = None) -> None:
+        modules = [module for _, module in reachable.modules.values()]
         internal = [name for name in vars(nn.Module()) if name not in _KEPT_TABLES]
-        skipped = {id(vars(module).get(name)) for module in self._modules for name in internal}
+        skipped = {id(vars(module).get(name)) for module in modules for name in internal}
         self._holders = {name: each for name, each in reachable.holders.items() if id(each) not in skipped}
+        self._modules = modules if layer is None else list(layer.modules())
+        self._weights = list(layer.parameters()) if layer is not None and may_write_weights(layer) else []
 
     def save(self) -> Callable[[], None]:
         """Return a function that restores the present state."""
@@ -40,7 +65,122 @@ class ForwardState:
 
     def _tensors(self) -> list[Tensor]:
         held = (each for module in self._modules for _, each in (*module._buffers.items(), *vars(module).items()))
-        found = (each for each in held if isinstance(each, Tensor) and not each.is_meta and not each.requires_grad)
-        return list(
-            {id(each): each for each in found if each.layout is torch.strided and 0 not in each.stride()}.values()
-        )
+        found = (each for each in (*held, *self._weights) if isinstance(each, Tensor) and not each.requires_grad)
+        return list({id(each): each for each in found if _is_copyable(each)}.values())
+
+
+def _is_copyable(tensor: Tensor) -> bool:
+    return not tensor.is_meta and tensor.layout is torch.strided and not tensor.is_nested and 0 not in tensor.stride()
+
+
+class Layer(NamedTuple):
+    """A layer to recompute: the state that it may read, and a function that makes the context of its repetition."""
+
+    state: ForwardState
+    context: Callable[[], AbstractContextManager[Any]] = nullcontext
+
+
+def recomputed_units(segment: Segment) -> dict[Unit, Layer]:
+    """Return the units of a segment that are worth recomputing, and can be.
+
+    A single module keeps little but its input, and one with gradient checkpointing recomputes itself.
+    """
+    instance = segment.instance
+    if instance.is_compiled or instance.recipe.conditions.keeps:
+        return {}
+    return {
+        unit: Layer(ForwardState(segment.reachable([unit]), unit.module), partial(segment.repeating, unit))
+        for unit in segment.units
+        if not instance.recipe.head.is_in(unit)
+        if len(unit.parts) > 1
+        and not (vars(unit.module).get("gradient_checkpointing") or may_differentiate(unit.module))
+    }
+
+
+def recomputed_blocks(blocks: Sequence[BlockModule]) -> dict[int, Layer]:
+    """Return the hand-written blocks that can be recomputed, by their index."""
+    return {
+        block.index: Layer(ForwardState(Reachable(block.module, functions=False), block.module))
+        for block in blocks
+        if not may_differentiate(block.module)
+    }
+
+
+class LayerRecomputation:
+    """The layers that one micro-batch's forward has called, and that its backward repeats."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._copies: Any = WeakIdKeyDictionary()  # an argument -> (its version, its copy); layers share their masks
+        self._calls: WeakSet[_Call] = WeakSet()
+
+    def call(self, layer: Layer | None, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a layer, and keep only its arguments and state for the backward; with None, just call the function."""
+        if layer is None or not torch.is_grad_enabled() or _is_in_checkpoint_or_transform():
+            return function(*args, **kwargs)
+        copies = tree_map_only(Tensor, self._copy, (args, kwargs))
+        call = _Call(layer, function, (args, kwargs), copies, self._device)
+        self._calls.add(call)
+        anchor = torch.empty(0, device=self._device)  # tells `checkpoint` whose autocast to restore
+        return checkpoint(call, anchor, use_reentrant=False, preserve_rng_state=False)
+
+    def _copy(self, tensor: Tensor) -> Tensor:
+        """Return a copy that stays as it is, whatever the layer or the code after it writes to the original."""
+        if isinstance(tensor, nn.Parameter) or not _is_copyable(tensor) or tensor.is_inference():
+            return tensor
+        if self._copies.get(tensor, (None,))[0] != tensor._version:
+            self._copies[tensor] = tensor._version, tensor.detach().clone().requires_grad_(tensor.requires_grad)
+        copy: Tensor = self._copies[tensor][1]
+        return copy
+
+    def end_forward(self) -> None:
+        """Leave each copy to the layers that need it."""
+        self._copies.clear()
+
+    def close(self) -> None:
+        """After the backward, free the calls that it did not reach; their arguments may refer to their own graph."""
+        for call in list(self._calls):
+            vars(call).clear()
+
+
+class _Call:
+    """A layer's call on the arguments `given`; every further call repeats that one on their `copies`."""
+
+    def __init__(
+        self, layer: Layer, function: Callable[..., Any], given: Any, copies: Any, device: torch.device
+    ) -> None:
+        self._layer, self._function, self._given, self._copies, self._device = layer, function, given, copies, device
+        objects = {str(n): each for n, each in enumerate(tree_leaves(given)) if not isinstance(each, nn.Module)}
+        self._objects = Reachable(None, objects, functions=False, libraries=True).holders  # such as a cache
+        generators = (*generators_of(device), random._inst, np.random.mtrand._rand)  # type: ignore[attr-defined]
+        self._rewinds = [*self._save(), *map(_rewind_of, generators)]
+        self._variables = copy_context()
+
+    def _save(self) -> list[Callable[[], object]]:
+        return [self._layer.state.save(), Snapshot(self._objects).restore]
+
+    def __call__(self, anchor: Tensor) -> Any:
+        if self._given is not None:
+            (args, kwargs), self._given = self._given, None
+            return self._function(*args, **kwargs)
+        with self._layer.context(), kept_generators(self._device), ExitStack() as stack:
+            for restore in self._save():
+                stack.callback(restore)
+            for rewind in self._rewinds:
+                rewind()
+            args, kwargs = tree_map_only(Tensor, cache(_writable), self._copies)  # equal arguments stay one object
+            return self._variables.run(self._function, *args, **kwargs)
+
+
+def _writable(copy: Tensor) -> Tensor:
+    return copy.clone() if _is_copyable(copy) and not isinstance(copy, nn.Parameter) else copy
+
+
+def _is_in_checkpoint_or_transform() -> bool:
+    return checkpoint_region() is not None or torch._C._are_functorch_transforms_active()
+
+
+def _rewind_of(generator: Any) -> Callable[[], object]:
+    if isinstance(generator, random.Random):
+        return partial(generator.setstate, generator.getstate())
+    return partial(generator.set_state, generator.get_state())

@@ -33,6 +33,7 @@ from pipeline.models.replay.intercept import UnitSeeds
 from pipeline.models.replay.outputs import active_recorder
 from pipeline.models.snapshot import Reachable
 from pipeline.models.tensor_access import hook_tables, without_hooks
+from pipeline.schedules.program import MAX_KEPT_BY_LAYER
 from pipeline.stage.blocks import BlockModule, StageOptions, compiler, deferred_norms, prepare
 from pipeline.stage.chunk import Chunk, InFlight
 from pipeline.stage.optim.base import OptimizerFactory, ParamGroups
@@ -41,7 +42,7 @@ from pipeline.stage.optim.float32_step import step_in_float32, steps_in_float32
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import reset, state_keys
 from pipeline.stage.optim.unwrapped_step import build_optimizer
-from pipeline.stage.recompute import ForwardState
+from pipeline.stage.recompute import ForwardState, recomputed_blocks, recomputed_units
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.stage.split_backward import backward_inputs
 from pipeline.stage.state_dict import Home, copied, find_homes, model_state, read_homes
@@ -176,11 +177,8 @@ class Stage:
             for block in chunk.blocks
             if chunk.segment is None
         ]
-        if options.recompute and chunk.window > 1:
-            blocks = nn.ModuleList(block.module for block in chunk.blocks)
-            chunk.state = ForwardState(
-                chunk.segment.reachable() if chunk.segment else Reachable(blocks, functions=False)
-            )
+        if options.recompute:
+            _prepare_recomputation(chunk)
 
     def _parameters_of(self, chosen: Callable[[nn.Module], bool]) -> set[str]:
         """Return the full names of the parameters of the chosen blocks."""
@@ -271,11 +269,14 @@ class Stage:
 
     def _repeating_units(self, local: Chunk, entry: InFlight) -> AbstractContextManager[Any]:
         """Context of a backward, in which torch.utils.checkpoint may rewind the generators and run units again."""
-        if local.segment is None or entry.seeds is None or not entry.seeds.in_checkpoints:
-            return GENERATOR_LOCK if self._recomputes else nullcontext()
-        stack = ExitStack()
-        stack.enter_context(GENERATOR_LOCK)
-        stack.enter_context(local.segment.in_backward(entry.seeds))
+        stack, repeats = ExitStack(), entry.seeds is not None and entry.seeds.in_checkpoints
+        if entry.recomputation is not None:
+            stack.callback(entry.recomputation.close)
+            stack.enter_context(self._statistics_lock)
+        if repeats or self._recomputes or entry.recomputation is not None:
+            stack.enter_context(GENERATOR_LOCK)
+        if local.segment is not None and entry.seeds is not None and repeats:
+            stack.enter_context(local.segment.in_backward(entry.seeds))
         return stack
 
     @contextmanager
@@ -318,7 +319,7 @@ class Stage:
 
     def _compute(self, local: Chunk, microbatch: int, entry: InFlight, inputs: Tensors) -> Tensors:
         name = self.name_of(microbatch)
-        with self._statistics_lock, self._autocast():
+        with self._statistics_lock, self._autocast(), local.recomputing(entry, self.device):
             if local.segment is not None:
                 entry.seeds = UnitSeeds(lambda unit: self._seeded.reseed(self._seed_of(unit, name)))
             outputs = self._run_blocks(local, inputs, name, entry.seeds)
@@ -343,7 +344,10 @@ class Stage:
         for index, call in local.steps:
             if self.weights.late:
                 self.waited_s += self.weights.reach(self._slots_of[index])
-            value = call(value) if microbatch is None else self._call(index, microbatch, call, value)
+            if microbatch is None:
+                value = call(value)
+            else:
+                value = self._call(index, microbatch, local.call_layer, index, call, value)
         return pack(value, str(local.blocks[-1].index)) if local.criterion is None else to_outputs(value)
 
     @cached_property
@@ -638,6 +642,20 @@ class Stage:
         outer = read_homes({f"model.{name}": home for name, home in self._outer_homes.items() if home.is_extra})
         copies = {name: tensor for name, tensor in self.borrowed_state().items() if name in frozen}
         return copies | {name: value for name, value in outer.items() if value is not None}
+
+
+def _prepare_recomputation(chunk: Chunk) -> None:
+    """Choose the layers to recompute, and whether whole forwards are recomputed as well."""
+    segment = chunk.segment
+    if segment is None:  # the last block's backward follows the loss at once
+        chunk.layers = recomputed_blocks(chunk.blocks if chunk.criterion is None else chunk.blocks[:-1])
+    else:
+        chunk.layers = recomputed_units(segment)
+        if chunk.layers:
+            segment.compute_with(chunk.call_unit)
+    if chunk.window > (MAX_KEPT_BY_LAYER if chunk.layers else 1):
+        blocks = nn.ModuleList(block.module for block in chunk.blocks)
+        chunk.state = ForwardState(segment.reachable(segment.units) if segment else Reachable(blocks, functions=False))
 
 
 def _decay_groups(weights: Weights, decay_norm_and_bias: bool) -> list[dict[str, Any]]:

@@ -7,11 +7,14 @@ import math
 import torch
 from torch import nn
 
-from pipeline.cluster.cpu_limits import host_memory
 from pipeline.core.config.training import ComputeConfig
 from pipeline.core.log import get_logger
 from pipeline.models.layered import LayeredModel
 from pipeline.models.replay.cut import CutModel
+from pipeline.replicas.collectives import Collectives
+from pipeline.settings import Settings
+from pipeline.stage.rng import GENERATOR_LOCK
+from pipeline.train.profiling.memory_model import MemoryModel, device_memory
 
 logger = get_logger(__name__, rank_zero_only=True)
 
@@ -20,7 +23,7 @@ def max_logit_bytes(settings: ComputeConfig, device: torch.device) -> float:
     """Return the size from which the logits of the start-up's example are chunked, before memory is estimated."""
     if settings.chunked_loss != "auto":
         return 0 if settings.chunked_loss == "on" else math.inf
-    return (torch.cuda.get_device_properties(device).total_memory if device.type == "cuda" else host_memory()) / 2
+    return device_memory(device) / 2
 
 
 def choose_chunked_loss(settings: ComputeConfig, model: LayeredModel, *, is_short: bool = False) -> bool:
@@ -36,6 +39,17 @@ def choose_chunked_loss(settings: ComputeConfig, model: LayeredModel, *, is_shor
     elif is_given:
         logger.warning(f"warning: --chunked-loss has no effect, and the logits stay whole: {obstacle}")
     return obstacle is None
+
+
+def chunk_loss_if_short(settings: Settings, memory: MemoryModel, collectives: Collectives | None) -> None:
+    """Under `auto`, chunk the loss if the estimate demands it. All ranks call it; a dry run has no `collectives`."""
+    model = memory.task.model
+    if settings.chunked_loss != "auto" or not isinstance(model, CutModel) or not _has_embeddings(model):
+        return
+    if memory.ask_leader(collectives, lambda: memory.is_short(settings)) and model.recipe.head.path is None:
+        with GENERATOR_LOCK:
+            choose_chunked_loss(settings, model, is_short=True)
+        memory.forget_sizes()
 
 
 def _has_embeddings(model: LayeredModel) -> bool:

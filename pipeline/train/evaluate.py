@@ -13,9 +13,11 @@ from pipeline.schedules.program import edges
 from pipeline.settings import Settings
 from pipeline.train.checkpoint_manager import broadcast_resume_state
 from pipeline.train.data_check import check_same_data
+from pipeline.train.microbatch_choice import with_microbatches
 from pipeline.train.output_paths import check_outputs_writable, rank_outputs
 from pipeline.train.partitioning import resolve_partition
 from pipeline.train.plan import Task, plan_run, with_launch_order
+from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.run_hooks import NO_HOOKS, RunHooks
 from pipeline.train.stage_check import check_stages
@@ -37,8 +39,10 @@ def evaluate(settings: Settings, task: Task, world: World, *, hooks: RunHooks = 
         raise UserError("evaluation needs validation samples: give a data set that has a validation split")
     settings = replace(settings, resume=settings.resume_directory, checkpoint=None)  # nothing is written there
     collectives = StaticCollectives(world)
-    counts = resolve_partition(settings, task, collectives, profile=ProfileCache(settings, task, world.device))
-    resume = broadcast_resume_state(settings, collectives, samples=None)
+    resume, memory = broadcast_resume_state(settings, collectives, samples=None), MemoryModel(task, world)
+    settings = with_microbatches(settings, memory, collectives, {} if resume is None else resume.settings)
+    profile = ProfileCache(settings, task, world.device)
+    counts = resolve_partition(settings, task, collectives, profile=profile, memory=memory)
     settings, model = with_trained_pooling(settings, task.model, resume)
     task = replace(task, model=model)
     plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, resume=resume)

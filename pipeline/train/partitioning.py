@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 from pipeline.checkpointing.resume import checkpoint_partition
 from pipeline.checkpointing.store import check_empty
@@ -19,11 +19,13 @@ from pipeline.models.profile_file import Profile, profile_of, save_profile
 from pipeline.models.profiler import conditions_of, tied_size
 from pipeline.models.replay.cut import CutModel
 from pipeline.replicas.collectives import Collectives
+from pipeline.schedules.config import stored_microbatches
 from pipeline.settings import Settings
 from pipeline.train.layout_costs import layout_costs
 from pipeline.train.output_paths import Output, check_outputs_writable, rank_outputs
 from pipeline.train.plan import AMP, Task, microbatch_size, plan_run
 from pipeline.train.profiling.measure import device_costs, quick_block_costs
+from pipeline.train.profiling.memory_model import MemoryModel, Sizes
 from pipeline.train.profiling.profile_cache import ProfileCache
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -36,7 +38,7 @@ BALANCED_BY = (  # settings
 
 
 def resolve_partition(
-    settings: Settings, task: Task, collectives: Collectives, *, profile: ProfileCache
+    settings: Settings, task: Task, collectives: Collectives, *, profile: ProfileCache, memory: MemoryModel
 ) -> tuple[int, ...]:
     """Return the blocks per stage, the same on all ranks. If costs are needed, the leader measures them.
 
@@ -46,11 +48,8 @@ def resolve_partition(
     counts = static_partition(settings, task, collectives.world)
     if counts is not None:
         return counts
-    collectives.connect()
-    found: Any = None
-    if collectives.is_leader and not collectives.joined_late:
-        found = attempt(lambda: _check_and_balance(settings, task, collectives, profile=profile))
-    return tuple(collectives.broadcast_from_zero(found))
+    balance = partial(_check_and_balance, settings, task, collectives, profile=profile, memory=memory)
+    return tuple(memory.ask_leader(collectives, balance))
 
 
 def static_partition(settings: Settings, task: Task, world: World) -> tuple[int, ...] | None:
@@ -84,7 +83,9 @@ def _converted(counts: Sequence[int], counted: LayeredModel, task: Task) -> tupl
     return tuple(stop - start for start, stop in pairwise((*starts, len(names))))
 
 
-def balanced_partition(settings: Settings, task: Task, world: World, *, profile: ProfileCache) -> tuple[int, ...]:
+def balanced_partition(
+    settings: Settings, task: Task, world: World, *, profile: ProfileCache, memory: MemoryModel
+) -> tuple[int, ...]:
     """Balance the stages by --profile, which is written if it is missing, or by a quick measurement; log the table.
 
     A resumed run keeps its checkpoint's partition, on which the results of asynchronous schedules depend.
@@ -97,8 +98,9 @@ def balanced_partition(settings: Settings, task: Task, world: World, *, profile:
         logger.info("the partition is the checkpoint's")
         return kept
     measured = profile.read() or _quick_profile(settings, task, world)
-    costs = layout_costs(settings, world.placement, measured, tied_size(profile.model))
-    counts = costs.balanced()
+    sizes = Sizes(measured.costs, tied_size(profile.model))
+    costs = layout_costs(settings, world.placement, measured, sizes.tied)
+    counts = costs.balanced(None if memory.is_ample(settings) else memory.stage_loads(settings, sizes))
     logger.info(costs.table(counts))
     return _converted(counts, profile.model, task)
 
@@ -117,6 +119,7 @@ def _resumed_partition(settings: Settings, task: Task, world: World) -> tuple[in
     if stored is None or isinstance(stored, UserError):  # resuming reports it
         return None
     (counts, before), now = stored, settings.to_values()
+    before, now = (each | {"microbatches": stored_microbatches(each)} for each in (before, now))
     if len(counts) != world.num_stages * settings.num_stages_per_worker:
         return None
     model = _counted_model(task.model, sum(counts))
@@ -125,7 +128,7 @@ def _resumed_partition(settings: Settings, task: Task, world: World) -> tuple[in
 
 
 def _check_and_balance(
-    settings: Settings, task: Task, collectives: Collectives, *, profile: ProfileCache
+    settings: Settings, task: Task, collectives: Collectives, *, profile: ProfileCache, memory: MemoryModel
 ) -> tuple[int, ...]:
     """Raise the errors that do not depend on the partition first, since measuring may take minutes."""
     world = collectives.world
@@ -137,4 +140,4 @@ def _check_and_balance(
     check_outputs_writable(outputs, rank=world.rank, host=world.host)
     if settings.checkpoint is not None and settings.resume_directory is None:
         check_empty(Path(settings.checkpoint))
-    return balanced_partition(settings, task, world, profile=profile)
+    return balanced_partition(settings, task, world, profile=profile, memory=memory)

@@ -110,6 +110,8 @@ class Task:
             the stage's weights, named as in `Stage.model_state`.
         optimizer: the user's optimiser and scheduler, in place of those that the settings describe.
         model_files: returns the bytes of the configs and the tokenizer by file name, for checkpoints.
+        own_batch_size: the samples in the first of a loop's own batches, which --batch-size does not describe.
+        needs_single_samples: whether the samples differ in shape, so that a micro-batch can hold only one.
     """
 
     model: LayeredModel
@@ -124,6 +126,8 @@ class Task:
     optimizer: UserOptimizer | None = None
     evaluation: Evaluation = field(default_factory=Evaluation)
     model_files: Callable[[], Mapping[str, Tensor]] | None = None
+    own_batch_size: int | None = None
+    needs_single_samples: bool = False
 
     @cached_property
     def least_samples(self) -> int:

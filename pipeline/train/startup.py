@@ -15,12 +15,13 @@ from typing import TypeVar
 import torch
 
 from pipeline.checkpointing.googlenet_pooling import with_trained_pooling
+from pipeline.checkpointing.resume import checkpoint_partition
 from pipeline.cluster.devices import configure_cuda
 from pipeline.cluster.malloc_tuning import keep_freed_memory, keep_large_blocks
 from pipeline.cluster.world import World
 from pipeline.core.job_restart import resumes_own_checkpoint
 from pipeline.core.log import get_logger, logging_rank, set_log_level
-from pipeline.errors import UserError
+from pipeline.errors import UserError, attempt
 from pipeline.hetero.load import read_profile
 from pipeline.hetero.preemption import PreemptibleMachine
 from pipeline.hetero.slowdowns import Slowdowns, check_places
@@ -39,16 +40,18 @@ from pipeline.sync.compression.activations import ActivationCodec
 from pipeline.sync.config import ReplicaConfig
 from pipeline.sync.registry import is_elastic
 from pipeline.train.checkpoint_manager import broadcast_resume_state
-from pipeline.train.chunked_loss import choose_chunked_loss
+from pipeline.train.chunked_loss import choose_chunked_loss, chunk_loss_if_short
 from pipeline.train.data_check import check_same_data, stored_fingerprint
 from pipeline.train.legacy_arguments import drop_ignored_options, with_log_lines
 from pipeline.train.lr.large_batch import describe_large_batch, with_macrobatch
 from pipeline.train.lr.schedules import muon_matrices, with_scaled_lr
+from pipeline.train.microbatch_choice import with_microbatches
 from pipeline.train.output_paths import check_outputs_writable, rank_outputs
 from pipeline.train.partitioning import balanced_partition, resolve_partition, static_partition
 from pipeline.train.plan import NO_SLOWDOWNS, RunPlan, Task, plan_run, with_launch_order
 from pipeline.train.preflight import check_weights
 from pipeline.train.profiling.memory_check import check_memory, log_memory_estimate
+from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.run_hooks import RunHooks
 from pipeline.train.stage_check import check_stages
@@ -128,12 +131,15 @@ def open_worker(
 def _plan_and_check(settings: Settings, task: Task, collectives: Collectives) -> tuple[RunPlan, Task]:
     """Plan the run and connect to the other ranks; check the memory, the data and the output paths."""
     world = collectives.world
-    profile = ProfileCache(settings, task, world.device)
     stores = world.stage == 0 and (settings.checkpoint is not None or settings.resume is not None)
     fingerprint = stored_fingerprint(task.train) if stores else None
     resume = broadcast_resume_state(settings, collectives, samples=task.train.size, fingerprint=fingerprint)
+    memory = MemoryModel(task, world)
+    chunk_loss_if_short(settings, memory, collectives)
+    settings = with_microbatches(settings, memory, collectives, {} if resume is None else resume.settings)
+    profile = ProfileCache(settings, task, world.device)
     chosen = settings if resume is None else replace(settings, resume=resume.folder)
-    counts = resolve_partition(chosen, task, collectives, profile=profile)
+    counts = resolve_partition(chosen, task, collectives, profile=profile, memory=memory)
     settings, model = with_trained_pooling(settings, task.model, resume)
     task = task if model is task.model else replace(task, model=model)
     plan = plan_run(
@@ -142,7 +148,7 @@ def _plan_and_check(settings: Settings, task: Task, collectives: Collectives) ->
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
     rank_zero_logger.info(describe_run(plan, world))
     _log_muon(settings, task)
-    check_memory(plan, task, world, profile=profile)
+    check_memory(plan, memory, profile=profile)
     collectives.connect()
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))  # now the same on all ranks
     check_same_data(task, collectives)
@@ -159,8 +165,13 @@ def dry_run(settings: Settings, task: Task, world: World) -> None:
     check_weights(settings, task, elsewhere=elsewhere)
     if settings.profile and not Path(settings.profile).exists():
         settings = replace(settings, profile=None)
+    memory, resumed = MemoryModel(task, world, elsewhere=elsewhere), settings.resume_directory
+    stored = {} if resumed is None else attempt(lambda: checkpoint_partition(resumed)[1])
+    chunk_loss_if_short(settings, memory, None)
+    settings = with_microbatches(settings, memory, None, {} if isinstance(stored, UserError) else stored)
     profile = ProfileCache(settings, task, world.device)
-    counts = static_partition(settings, task, world) or balanced_partition(settings, task, world, profile=profile)
+    counts = static_partition(settings, task, world)
+    counts = counts or balanced_partition(settings, task, world, profile=profile, memory=memory)
     plan = plan_run(
         settings, task, counts, pipelines=world.num_pipelines, elastic=settings.is_elastic_on(world.num_pipelines)
     )
@@ -168,7 +179,7 @@ def dry_run(settings: Settings, task: Task, world: World) -> None:
     logger.info(describe_run(plan, world))
     _log_muon(settings, task)
     check_stages(plan, task, None)
-    log_memory_estimate(plan, task, world, profile=profile, elsewhere=elsewhere)
+    log_memory_estimate(plan, memory, profile=profile, elsewhere=elsewhere)
 
 
 def _log_muon(settings: Settings, task: Task) -> None:
@@ -197,7 +208,8 @@ def check_layout(settings: ReplicaConfig, world: World) -> None:
             f"--pipeline dp trains replicas of the whole model, but the layout has {world.num_stages} stages; "
             "choose a layout of one stage (as device_8dp, local_1x2), or another --pipeline"
         )
-    schedule_of(settings.pipeline).check_microbatches(settings.num_microbatches, workers=world.num_stages)
+    if not settings.chooses_microbatches:
+        schedule_of(settings.pipeline).check_microbatches(settings.num_microbatches, workers=world.num_stages)
     if world.num_pipelines % settings.team:
         raise UserError(
             f"--team {settings.team}: the layout has {world.num_pipelines} pipelines; choose one with a multiple of "

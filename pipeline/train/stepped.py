@@ -319,7 +319,9 @@ class SteppedTrainer(Worker):
             ends_update=spec.ends_update,
             device=self.world.device,
             shared=self.replicas.reducer.share,
-            copies=lambda _: self.assignment.copies(self._counted * self.plan.microbatches) if self._is_in_pass else 1,
+            copies=lambda _: (
+                self.assignment.copies(self._counted * self.assignment.plan.microbatches) if self._is_in_pass else 1
+            ),
         )
         return numbers
 

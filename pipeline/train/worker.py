@@ -145,7 +145,7 @@ class Worker(ABC):
             batch_size=self.settings.batch_size_of(world.pipeline),
             pipelines=pipelines,
             pipeline=pipeline,
-            microbatches=self.plan.microbatches,
+            microbatches=self.settings.num_microbatches,
             min_samples=2 if has_batch_norm(self.task.model, without_statistics=True) else 1,
         )
         hooks = validation_hooks(

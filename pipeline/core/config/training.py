@@ -158,6 +158,7 @@ class PlacementConfig(Config):
         None, "only profile the blocks on all devices and the links between hosts, into FILE", metavar="FILE"
     )
     dry_run: bool = flag(False, "only print the estimated memory of each stage, without training")
+    no_memory_check: bool = flag(False, "start even if the estimate says that the job does not fit in memory")
     bandwidth: float | None = flag(  # bytes per second
         None,
         "bandwidth between stages, used to balance the partition: 12.3GB or 10Gbit",
@@ -191,7 +192,7 @@ class ComputeConfig(Config):
     cudnn_benchmark: str = flag(
         "on", "let cuDNN time its convolution algorithms; off: the same choice in every run", choices=("on", "off")
     )
-    recompute: bool = flag(False, "activation checkpointing: keep only a stage's inputs and recompute in the backward")
+    recompute: bool = flag(False, "activation checkpointing: keep only each layer's inputs, and recompute the rest")
     chunked_loss: str = flag(
         "auto",
         "compute a language model's head and cross-entropy in chunks, so that the logits are never whole; auto: if "

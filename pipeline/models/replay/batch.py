@@ -5,7 +5,8 @@ from __future__ import annotations
 import copy
 import inspect
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import torch
@@ -53,13 +54,29 @@ class BatchFormat:
         self._tree, self._paths = found.tree, found.paths
         self._text = json.dumps(found.tree)  # unlike the tree, it tells 1 from 1.0 and True
         self._read: Callable[[int], Any] = lambda size: None
+        self._singles: Callable[[], Iterable[Any]] = tuple
         self._samples: dict[int, Tensors] = {}
+        self._longest: int | None = None
 
-    def with_samples(self, read: Callable[[int], Any]) -> BatchFormat:
-        """Return this format with a source for `sample`: size -> a real batch, or None if it has none of that size."""
+    def with_samples(self, read: Callable[[int], Any], singles: Callable[[], Iterable[Any]] = tuple) -> BatchFormat:
+        """Return this format with sources of real batches.
+
+        Args:
+            read: size -> a batch for `sample`, or None if there is none of that size.
+            singles: yields batches of one sample from all over the data, for `longest`.
+        """
         twin = copy.copy(self)
-        twin._read, twin._samples = read, {}
+        twin._read, twin._singles, twin._samples, twin._longest = read, singles, {}, None
         return twin
+
+    @property
+    def longest(self) -> int:
+        """The elements of the longest of some samples, to which its micro-batch may be padded; 0 if unknown."""
+        if self._longest is None:
+            self._longest = 0
+            with suppress(Exception):  # training reports what cannot be read, and `collate` may need several samples
+                self._longest = max((count_elements(self.flatten(each)) for each in self._singles()), default=0)
+        return self._longest
 
     def flatten(self, batch: Any) -> Tensors:
         """Return a batch's tensors, and its structure unless that is the example's.
@@ -111,6 +128,11 @@ class BatchFormat:
         if found.size > LONGEST_SHAPE and any(each.shape == (found.size,) * 2 for each in self.example):
             return self.example  # the rows may be nodes, and this their adjacency matrix
         return self.flatten(rows.select(found.size, [index % found.size for index in range(size)]))
+
+
+def count_elements(batch: Tensors) -> int:
+    """Return the elements of a flat batch, without its description."""
+    return sum(each.numel() for each in batch if not is_host_data(each))
 
 
 def _shown(paths: list[str]) -> str:

@@ -395,10 +395,28 @@ class Segment:
         """Context for the backward of a forward that was given these seeds."""
         return self.instance.interceptor.handling(seeds.repeat)
 
-    def reachable(self) -> Reachable:
-        """Return the state of the modules whose code runs here, which is all but the units of other stages."""
-        held = {path for block in self._blocks for path in self.instance.plan.contents[block].units}
-        others = [unit.module for path, unit in self.instance.interceptor.units.items() if path not in held]
+    @property
+    def units(self) -> list[Unit]:
+        """The units that are computed here."""
+        contents, units = self.instance.plan.contents, self.instance.interceptor.units
+        held = {path for block in self._blocks for path in contents[block].units}
+        return [unit for path, unit in units.items() if path in held or self._shell is None]
+
+    def compute_with(self, compute: Compute) -> None:
+        """Run the calls of these units through `compute` from now on."""
+        self._compute = compute
+        if self._shell is not None:
+            self._shell.compute = compute
+
+    @contextmanager
+    def repeating(self, unit: Unit) -> Iterator[None]:
+        """Context in which a backward runs a unit again."""
+        with self._redirect(), self.instance.interceptor.suspended(unit):
+            yield
+
+    def reachable(self, units: Collection[Unit]) -> Reachable:
+        """Return the state of these units, and of the modules outside all units."""
+        others = [unit.module for unit in self.instance.interceptor.units.values() if unit not in units]
         return Reachable(self.instance.model, functions=False, skip=others)
 
 

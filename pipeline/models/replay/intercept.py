@@ -93,12 +93,21 @@ class Interceptor:
     def _dispatch(self, unit: Unit, directly: bool, /, *args: Any, **kwargs: Any) -> Any:
         if unit not in self._intercepted:  # the model's code has kept `forward`, as torch.utils.checkpoint does
             return (vars(unit._forward)["__wrapped__"] if directly else unit.module)(*args, **kwargs)
+        with self.suspended(unit) as handler:
+            function = unit.module.forward if directly else unit.call
+            return function(*args, **kwargs) if handler is None else handler(unit, function, args, kwargs)
+
+    @contextmanager
+    def suspended(self, unit: Unit) -> Iterator[Handler | None]:
+        """Let a unit compute as it is, with whatever it calls; yield the handler that was in force."""
+        if unit not in self._intercepted:
+            yield None
+            return
         handler, self._handler = self._handler, None
         self._intercepted.remove(unit)
         unit.restore()
         try:
-            function = unit.module.forward if directly else unit.call
-            return function(*args, **kwargs) if handler is None else handler(unit, function, args, kwargs)
+            yield handler
         finally:
             unit.intercept()
             self._intercepted.add(unit)

@@ -36,7 +36,7 @@ class TimedJob(VirtualJob):
         hosts: [stage][pipeline].
         server_hosts: the hosts of the parameter servers and of the coordinator.
         pace: (from, to) -> the speed of the link between two hosts.
-        recompute: whether a backward reruns its forward, on stages where that saves memory.
+        recompute: whether a backward reruns its forward.
         cores: host -> the slowdown of workers that share its cores.
         fixed: whether replicas use a static all-reduce instead of the coordinator.
         early: whether gradients are ready when the backward begins, as on emulated devices.

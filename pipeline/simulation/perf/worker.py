@@ -254,7 +254,8 @@ class TimedWorker(VirtualWorker):
         job, worker = self.job, self.place.stage
         stages = job.seconds_by_worker.get((self.place.pipeline, worker), job.seconds.get(self.place.host, ()))
         found = {op: [_durations(stage, op) for stage in stages] for op in SLOWED}
-        for again in recomputed_stages(schedule_of(job.schedule), self.spec, worker) if job.recompute else ():
+        twice = recomputed_stages(schedule_of(job.schedule), self.spec, worker) if job.recompute else ()
+        for again in (*self.spec.stages_of(worker).values(), *twice) if job.recompute else ():
             for op in (Op.BACKWARD, Op.BACKWARD_INPUTS):
                 found[op][again] = map(add, _durations(stages[again], Op.FORWARD), found[op][again])
         if job.batch_shares:

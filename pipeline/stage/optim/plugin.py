@@ -13,6 +13,7 @@ schedule scales all groups alike, so they keep their ratios.
 from __future__ import annotations
 
 import inspect
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -70,14 +71,15 @@ class PluginOptimizer:
         """Build the optimiser on the stage's weights."""
         leaves, learning_rate = weights.parameters, self._settings.learning_rate
         named = [(slot.name, leaf) for slot, leaf in zip(weights.slots, leaves, strict=True)]
-        optimizer = self._build(named or [("weight", nn.Parameter(torch.zeros(1, 1)))])  # torch refuses an empty list
+        optimizer = self.build(named or [("weight", nn.Parameter(torch.zeros(1, 1)))])  # torch refuses an empty list
         knows_rate = isinstance(learning_rate, Default) or self._arguments.keys() & ARGUMENTS["learning_rate"]
         unit = float(learning_rate if knows_rate else optimizer.defaults.get("lr", learning_rate))
         factors = [float(group.get("lr", unit)) / unit if unit else 1.0 for group in optimizer.param_groups]
         return BoundOptimizer(optimizer, weights, leaves, lr_factors=factors)
 
-    def _build(self, named: list[tuple[str, nn.Parameter]]) -> Optimizer:
-        parameters: list[Any] = named if self._named else [parameter for _, parameter in named]
+    def build(self, named: Sequence[tuple[str, nn.Parameter]]) -> Optimizer:
+        """Build the optimiser on these parameters."""
+        parameters: list[Any] = list(named) if self._named else [parameter for _, parameter in named]
         if self._settings.no_decay_norm_bias:
             parameters = _decay_groups(parameters)
         try:

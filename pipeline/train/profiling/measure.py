@@ -61,7 +61,7 @@ from pipeline.stage.weights import Weights
 from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.output_paths import Output, check_outputs_writable
 from pipeline.train.plan import AMP, Task, microbatch_size
-from pipeline.train.profiling.memory_check import device_memory
+from pipeline.train.profiling.memory_model import device_memory
 
 logger = get_logger(__name__, rank_zero_only=True)
 

@@ -135,7 +135,7 @@ def test_a_pretrained_part_trains_in_training_mode():
 
     modes = []
     heturun.fit(nn.Sequential(Pretrained().eval(), nn.Linear(6, 3)), (X, Y), **QUIET)
-    assert modes == [True] * 4
+    assert modes == [True]
 
 
 def test_an_interrupted_fit_leaves_the_weights_trained_so_far():

@@ -100,7 +100,7 @@ def test_batchnorm_gets_two_samples_a_microbatch_and_metrics_are_means():
     def loss(net, batch):
         return net(batch[0]).square().mean(), {"x": batch[0].mean()}
 
-    pipe = heturun.Pipeline(model, torch.optim.SGD(model.parameters(), lr=0.1), loss=loss, device="cpu")
+    pipe = heturun.Pipeline(model, torch.optim.SGD(model.parameters(), lr=0.1), loss=loss, microbatches=4)
     expected = torch.cat([plain(x[:3]), plain(x[3:])]).square().mean().item()
     pipe.step((x,))
     assert pipe.metrics == pytest.approx({"loss": expected, "x": x.mean().item()}, abs=1e-6)
@@ -225,7 +225,7 @@ def test_options_of_fits_loop_are_refused(options, message):
 
 
 def test_mistakes_in_the_loop_are_named():
-    loop = Loop().train([pad(ROWS[:8])])
+    loop = Loop(microbatches=4).train([pad(ROWS[:8])])
     with pytest.raises(UserError, match="give max_steps="):
         _ = loop.pipe.progress
     with pytest.raises(UserError, match="have 4 and 8 rows"):

@@ -96,14 +96,14 @@ def test_an_own_loop_gets_batches_until_max_steps_and_the_short_ones_among_them(
 @pytest.mark.parametrize(("size", "options"), [(17, {}), (19, {"pipeline": "zb-h1"}), (19, {"recompute": True})])
 def test_a_last_batch_with_fewer_samples_than_micro_batches_is_trained(size, options):
     model = Net()
-    assert heturun.fit(model, InOrder(size), epochs=2, **SGD, **options).steps == 6
+    assert heturun.fit(model, InOrder(size), epochs=2, microbatches=4, **SGD, **options).steps == 6
     assert_same(model.state_dict(), plain_loop(batches(size)))
 
 
 @pytest.mark.integration
 def test_loader_processes_pass_over_empty_micro_batches_and_end_with_the_run():
     alone, with_workers = Net(), Net()
-    assert heturun.fit(with_workers, samples(9), epochs=2, workers=1, **SGD).steps == 4
+    assert heturun.fit(with_workers, samples(9), epochs=2, workers=1, microbatches=4, **SGD).steps == 4
     assert not multiprocessing.active_children()
     heturun.fit(alone, samples(9), epochs=2, microbatches=1, **SGD)
     assert_same(with_workers.state_dict(), alone.state_dict())
@@ -111,7 +111,7 @@ def test_loader_processes_pass_over_empty_micro_batches_and_end_with_the_run():
 
 def test_batchnorm_sees_a_short_batch_once_and_a_single_sample_is_left_out_with_a_warning(capfd):
     model, plain = Net(norm=True), Net(norm=True)
-    heturun.fit(model, InOrder(11), **{**SGD, "learning_rate": 0})
+    heturun.fit(model, InOrder(11), microbatches=4, **{**SGD, "learning_rate": 0})
     for start, stop in [(0, 2), (2, 4), (4, 6), (6, 8), (8, 11)]:
         plain(default_collate(samples(11)[start:stop])[0])
     assert_same(model.state_dict(), plain.state_dict())

@@ -20,7 +20,7 @@ from pipeline.api.options import resolve_options
 from pipeline.errors import UserError
 from pipeline.models.boundary import to_host_data
 from pipeline.models.layered import build_blocks
-from pipeline.models.profiler import extrapolated_sizes, profile_blocks
+from pipeline.models.profiler import SizeProbe, profile_blocks
 from pipeline.models.replay.blocks import fused
 from pipeline.models.replay.cut import CutOptions, cut
 from pipeline.train import trainer
@@ -50,7 +50,7 @@ def all_probes(model, **arguments):
     layered = cut(model, (X[:2], Y[:2]), options=IN_PLACE, **arguments)
     assert layered.check([0, 2, 4]) == ""
     profile(layered)
-    extrapolated_sizes(layered, batch=8)
+    SizeProbe(layered).sizes(8)
     assert layered.recipe.least_samples == 1
 
 

@@ -13,7 +13,7 @@ from torch import nn
 
 import heturun
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.profiler import block_sizes, extrapolated_sizes, profile_blocks
+from pipeline.models.profiler import SizeProbe, block_sizes, profile_blocks
 from pipeline.models.replay.cut import CutOptions, cut
 from tests.helpers.model_families import FAMILIES
 
@@ -47,7 +47,7 @@ def test_profiling_a_cut_model_leaves_its_weights_alone(habit):
     assert all(each.grad is None for each in model.parameters())
 
 
-@pytest.mark.parametrize("measure", [profile, partial(block_sizes, batch=2), partial(extrapolated_sizes, batch=2)])
+@pytest.mark.parametrize("measure", [profile, partial(block_sizes, batch=2), lambda model: SizeProbe(model).sizes(2)])
 def test_measuring_blocks_that_cannot_be_copied_leaves_no_trace(measure):
     parts, calls = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 2)), []
 

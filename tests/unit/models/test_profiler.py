@@ -42,9 +42,9 @@ from pipeline.replicas.collectives import StaticCollectives
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
-from pipeline.train.plan import plan_run
 from pipeline.train.profiling import memory_check
 from pipeline.train.profiling.measure import combine_measurements, device_costs, link_cost, measure, rounds
+from pipeline.train.profiling.memory_model import MemoryModel, Sizes
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.profiling.sync_memory import sync_footprint
 from tests.conftest import thorough
@@ -249,6 +249,7 @@ def test_run_that_exceeds_local_memory_is_rejected_but_remote_hosts_are_not_judg
 def run_with_memory(folder: Path, monkeypatch: pytest.MonkeyPatch, nbytes: int, **values: Any) -> None:
     """Run one update (8 kB of weights, 2.6 MB by the shape estimate) on a host with `nbytes` of memory."""
     monkeypatch.setattr("pipeline.train.profiling.memory_check.host_memory", lambda: nbytes)
+    monkeypatch.setattr("pipeline.train.profiling.memory_model.host_memory", lambda: nbytes)
     monkeypatch.setattr(memory_check, "give_back_freed_memory", lambda: True)  # which would slow all later tests
     run_here(folder, task={"train_size": 4096}, **{"batch_size": 4096, "microbatches": 1, "epochs": 1} | values)
 
@@ -306,9 +307,9 @@ def test_synchroniser_state_is_counted_only_with_several_replicas(tmp_path: Path
     costs = [BLOCK] * len(task.model.blocks)
 
     def copies(pipelines: int) -> float:
-        settings, counts = tiny_settings(tmp_path, sync="motef"), (len(costs),)
-        plan = plan_run(settings, task, counts, pipelines=pipelines, elastic=pipelines > 1)
-        (memory,) = memory_check.estimate_workers(plan, task, costs)
+        world: Any = SimpleNamespace(device=torch.device("cpu"), places=[], size=pipelines, num_pipelines=pipelines)
+        settings, sizes = tiny_settings(tmp_path, sync="motef"), Sizes(costs, ())
+        (memory,) = MemoryModel(task, world).estimate(settings, PipelineSpec(stages=1), [len(costs)], sizes)
         return memory.communication / memory.weights
 
     assert copies(1) == 0 and copies(2) >= 6 + 3
@@ -328,7 +329,7 @@ def test_gpu_too_small_only_for_communication_buffers_warns(monkeypatch: pytest.
 
 def test_small_run_skips_the_shape_based_estimate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "pipeline.train.profiling.memory_check.block_sizes", lambda *given, **more: pytest.fail("it waits")
+        "pipeline.train.profiling.memory_model.block_sizes", lambda *given, **more: pytest.fail("it waits")
     )
     run_with_memory(tmp_path, monkeypatch, 100_000_000)
 
@@ -432,16 +433,22 @@ def test_memory_follows_the_blocks_of_an_uneven_partition() -> None:
 
 
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b", "pipedream", "interleaved"])
-def test_recomputation_needs_no_more_memory_for_activations(schedule: str) -> None:
+def test_recomputation_needs_less_memory_for_activations_on_every_stage(schedule: str) -> None:
     per_worker = 2 if schedule == "interleaved" else 1
     shape = PipelineSpec(stages=4, stages_per_worker=per_worker, microbatches=1 if schedule == "pipedream" else 4)
     for worker in range(shape.workers):
         plain, again = (
-            estimate_memory([BLOCK] * 12, [3] * 4, SCHEDULES[schedule], shape, worker, recompute=recompute)
+            estimate_memory(
+                [replace(BLOCK, parameter_bytes=0)] * 12,
+                [3] * 4,
+                SCHEDULES[schedule],
+                shape,
+                worker,
+                recompute=recompute,
+            )
             for recompute in (False, True)
         )
-        assert again.activations <= plain.activations
-        assert again.activations < plain.activations or worker == shape.workers - 1
+        assert again.activations < plain.activations
 
 
 WIDE = {"inputs": 2048, "width": 2048, "depth": 8, "num_classes": 8}

@@ -34,6 +34,7 @@ from pipeline.planning.search import best_partition
 from pipeline.train.layout_costs import layout_costs
 from pipeline.train.partitioning import balanced_partition
 from pipeline.train.profiling.measure import quick_block_costs
+from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
 from tests.helpers.tiny_task import run_here, tiny_settings, tiny_task
 
@@ -100,10 +101,10 @@ def test_a_slow_link_between_replicas_spreads_the_weights_unless_they_are_compre
     assert costs_of(blocks, apart, "--bandwidth 1MB --sync ef_sgd").balanced() == (3, 3)
 
 
-def test_the_last_stage_gets_more_since_it_does_not_recompute():
+def test_every_stage_recomputes_its_forwards_once():
     blocks = [BlockCost("b", 1.0, 1.0, 0, 0)] * 10
-    assert costs_of(blocks, grid(2, 1), "--recompute").balanced() == (4, 6)
-    assert costs_of(blocks, grid(2, 1), "--recompute --pipeline gpipe").balanced() == (5, 5)
+    plain, again = (costs_of(blocks, grid(2, 1), words).stages((5, 5)) for words in ("", "--recompute"))
+    assert [each.compute_s for each in again] == [1.5 * each.compute_s for each in plain]
 
 
 def test_a_host_that_was_profiled_as_slower_gets_fewer_blocks():
@@ -145,9 +146,8 @@ def test_training_simulate_and_plan_choose_the_same_partition(tmp_path):
     save_profile(path, profile)
     argv = f"--batch-size 32 --pipeline pipedream --sync allreduce --profile {path}".split()
     options, layout, task = settings_of("train_resnet.py", argv), grid(2, 2), replace(tiny_task(), model=model)
-    trained = balanced_partition(
-        options, task, world_of(layout), profile=ProfileCache(options, task, torch.device("cpu"))
-    )
+    world, cache = world_of(layout), ProfileCache(options, task, torch.device("cpu"))
+    trained = balanced_partition(options, task, world, profile=cache, memory=MemoryModel(task, world))
     offers = [AvailableDevice(device) for row in layout.stages for device in row]
     problem = build_problem(
         options, argv, offers, [profile], speed_between=lambda *hosts: link_speed(options, profile, *hosts)

@@ -80,8 +80,8 @@ def test_h2_has_no_bubble_unless_the_stages_meet_at_every_update(workers):
     assert step(norm=True) == step(tie=(0, workers - 1)) == 24 + workers - 1
 
 
-def test_a_stage_whose_backward_begins_at_once_is_not_recomputed():
-    assert [recomputed_stages(H1, spec_of(3, 1, 6), worker) for worker in range(3)] == [{0}, {1}, set()]
+def test_only_a_stage_with_many_micro_batches_in_flight_recomputes_whole_forwards():
+    assert [recomputed_stages(H1, spec_of(10, 1, 10), worker) for worker in (0, 1, 2, 9)] == [{0}, {1}, set(), set()]
 
 
 @pytest.mark.parametrize("ordered", [False, True])

@@ -198,7 +198,7 @@ def test_a_command_is_predicted_by_a_profile_that_was_written_by_hand(
         ("--pipeline interleaved", 1, 0.004, 4 * 30 + 40),
         ("--pipeline gpipe", 2, 0.004, 5 * 15 + 20),
         ("--pipeline gpipe --recompute", 2, 0.0, 5 * (15 + 5)),
-        ("--pipeline 1f1b --recompute", 1, 0.0, 4 * 30),  # one micro-batch in flight: nothing is recomputed
+        ("--pipeline 1f1b --recompute", 1, 0.0, 4 * (30 + 10)),
     ],
 )
 def test_update_and_recomputation_times_are_included(

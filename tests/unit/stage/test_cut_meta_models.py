@@ -13,7 +13,7 @@ import heturun
 from pipeline.api import cut as api_cut
 from pipeline.errors import UserError
 from pipeline.models.layered import build_blocks
-from pipeline.models.profiler import extrapolated_sizes, profile_blocks
+from pipeline.models.profiler import SizeProbe, profile_blocks
 from tests.helpers.model_families import FAMILIES
 from tests.unit.stage.test_cut_models import make_job, train
 
@@ -118,6 +118,6 @@ def test_uninitialised_tensors_are_rejected_in_one_line(kind, changes, message, 
 def test_extrapolated_sizes_are_close_to_measured_ones():
     layered = make_job("llama", "1f1b")[2].model
     measured = profile_blocks(layered, batch=16, device="cpu", clock=lambda: 0.0, repeats=1, warmup=0)
-    for estimate, cost in zip(extrapolated_sizes(layered, batch=16), measured, strict=True):
+    for estimate, cost in zip(SizeProbe(layered).sizes(16), measured, strict=True):
         assert estimate.activation_bytes == pytest.approx(cost.activation_bytes, rel=0.02)
         assert estimate.output_bytes == pytest.approx(cost.output_bytes, rel=0.02)

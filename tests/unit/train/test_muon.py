@@ -23,7 +23,7 @@ from pipeline.stage.build import make_stage
 from pipeline.train import trainer
 from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.profiling.measure import device_costs
-from pipeline.train.profiling.memory_check import num_moments
+from pipeline.train.profiling.memory_model import num_moments
 from pipeline.transport.local import local_transports
 from tests.conftest import thorough
 from tests.helpers import pipeline_harness as harness

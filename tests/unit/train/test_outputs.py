@@ -16,6 +16,7 @@ from pipeline.errors import UserError
 from pipeline.report.training_log import LoggingRankWriter
 from pipeline.train.output_paths import Output, check_outputs_writable, rank_outputs, rescue_weights
 from pipeline.train.partitioning import balanced_partition
+from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
 from tests.helpers.tiny_task import ROOT, run_here, tiny_settings, tiny_task
 
@@ -77,7 +78,9 @@ def test_unwritable_profile_path_fails_before_profiling(tmp_path: Path) -> None:
     settings = tiny_settings(tmp_path, profile=str(tmp_path / "file" / "x"))
     world = join_world(None, timeout_s=60, directory=ROOT)
     with pytest.raises(UserError, match=r"^--profile .*file/x: cannot be written"):
-        balanced_partition(settings, tiny_task(), world, profile=ProfileCache(settings, tiny_task(), world.device))
+        task = tiny_task()
+        profile, memory = ProfileCache(settings, task, world.device), MemoryModel(task, world)
+        balanced_partition(settings, task, world, profile=profile, memory=memory)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,134 @@
+"""Measure the memory of any optimiser, by stepping it on small stand-ins for the parameters."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
+from torch.utils._pytree import tree_leaves
+
+from pipeline.core.log import get_logger
+from pipeline.models.global_rng import kept_generators
+from pipeline.models.memory_terms import NO_SCRATCH, StepScratch
+from pipeline.models.memory_tracker import LiveBytes, stored_bytes
+from pipeline.models.tensor_access import without_hooks
+from pipeline.stage.optim.base import OptimizerFactory
+from pipeline.stage.optim.copies import copy_optimizer
+from pipeline.stage.optim.float32_step import step_in_float32, steps_in_float32
+from pipeline.stage.optim.unwrapped_step import build_optimizer
+
+logger = get_logger(__name__)
+
+MAX_ELEMENTS = 1 << 16  # of a stand-in; 8-bit optimisers keep tensors of fewer than 4,096 in float32
+UNKNOWN_STATE = 2.0  # of an optimiser that fails on stand-ins: as AdamW's
+
+Named = Sequence[tuple[str, nn.Parameter]]
+Build = Callable[[Named], Optimizer]  # stand-ins -> a new optimiser on them
+
+
+class OptimizerMemory(NamedTuple):
+    """An optimiser's state, in copies of the trained weights, and the temporary memory of its step."""
+
+    state: float
+    scratch: StepScratch = NO_SCRATCH
+
+
+def built_in(factory: OptimizerFactory) -> Build:
+    """Return the builder of a built-in optimiser, which steps as a stage steps it."""
+
+    def build(named: Named) -> Optimizer:
+        optimizer = build_optimizer(factory, named)
+        if steps_in_float32(optimizer, named[0][1]):
+            vars(optimizer)["step"] = partial(_first_sliced_step, optimizer, named)
+        return optimizer
+
+    return build
+
+
+def _first_sliced_step(optimizer: Optimizer, named: Named) -> None:
+    """Make the state. Later steps do nothing, since the memory of a slice does not grow with the weights."""
+    del vars(optimizer)["step"]
+    for name, parameter in named:
+        step_in_float32(optimizer, optimizer.param_groups[0], name, parameter, torch.ones_like(parameter), 0)
+    vars(optimizer)["step"] = lambda: None
+
+
+def groups_of(optimizer: Optimizer) -> list[tuple[Build, Named]]:
+    """Return an optimiser object's groups as `measure_optimizer` takes them; the object itself is never stepped."""
+
+    def builder(number: int) -> Build:
+        def build(named: Named) -> Optimizer:
+            twin, _ = copy_optimizer(optimizer, None, fresh=True)
+            twin.param_groups = [twin.param_groups[number] | {"params": [each for _, each in named]}]
+            return twin
+
+        return build
+
+    groups = enumerate(optimizer.param_groups)
+    return [(builder(number), [("", each) for each in group["params"]]) for number, group in groups]
+
+
+def measure_optimizer(groups: Sequence[tuple[Build, Named]], trained: int, device: torch.device) -> OptimizerMemory:
+    """Measure each shape of each group once. The caller holds the lock of the random generators.
+
+    Args:
+        trained: the bytes of the model's trained parameters, of which the groups may lack some.
+    """
+    sizes, first = Counter[Any](), {}
+    for build, named in groups:
+        for name, parameter in (each for each in named if each[1].requires_grad and each[1].numel()):
+            key = build, parameter.shape, parameter.dtype
+            sizes[key] += parameter.numel() * parameter.element_size()
+            first.setdefault(key, (build, name, parameter))
+    if not sizes:
+        return OptimizerMemory(0.0)
+    eager = torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
+    try:
+        with eager, kept_generators(device), without_hooks((_global_optimizer_pre_hooks, _global_optimizer_post_hooks)):
+            state = sum(size * _state(*first[key], device) for key, size in sizes.items()) / max(1, trained)
+            largest = max(first.values(), key=lambda each: each[2].numel())
+            one, two, three = (_scratch(*largest, device, count) for count in (1, 2, 3))
+    except Exception as error:  # it needs its real parameters; any other error comes again in the first step
+        logger.debug("the optimiser fails on stand-ins, so it is taken to be like AdamW: %r", error)
+        return OptimizerMemory(UNKNOWN_STATE)
+    of_all = max(0.0, three - two)
+    return OptimizerMemory(round(state, 3), StepScratch(round(of_all, 2), round(max(0.0, one - of_all), 2)))
+
+
+def _stepped(build: Build, name: str, like: Tensor, device: torch.device, count: int) -> tuple[Optimizer, list[Tensor]]:
+    """Return an optimiser after its first step on `count` stand-ins, and those."""
+    shape = list(like.shape)
+    while math.prod(shape) > MAX_ELEMENTS:  # down to the next power of two, which fills whole quantisation blocks
+        shape[shape.index(max(shape))] = 1 << (max(shape) - 1).bit_length() - 1
+    parameters = [nn.Parameter(torch.randn(shape, dtype=like.dtype, device=device)) for _ in range(count)]
+    for parameter in parameters:
+        parameter.grad = torch.randn_like(parameter)
+    optimizer = build([(name, each) for each in parameters])
+    optimizer.step()
+    return optimizer, [*parameters]
+
+
+def _state(build: Build, name: str, like: Tensor, device: torch.device) -> float:
+    optimizer, (parameter,) = _stepped(build, name, like, device, 1)
+    return sum(map(stored_bytes, _state_tensors(optimizer))) / parameter.nbytes
+
+
+def _scratch(build: Build, name: str, like: Tensor, device: torch.device, count: int) -> float:
+    optimizer, parameters = _stepped(build, name, like, device, count)
+    gradients = [each.grad for each in parameters if each.grad is not None]
+    with LiveBytes(*parameters, *gradients, *_state_tensors(optimizer)) as live:
+        optimizer.step()
+    return live.most / parameters[0].nbytes
+
+
+def _state_tensors(optimizer: Optimizer) -> list[Tensor]:
+    return [each for each in tree_leaves(list(optimizer.state.values())) if isinstance(each, Tensor)]

@@ -1,0 +1,155 @@
+"""The number of micro-batches of `fit` and `Pipeline` where none is given (`planning/microbatch_count.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from pipeline.core.host_data import is_host_data
+from pipeline.core.log import get_logger
+from pipeline.errors import UserError, attempt
+from pipeline.models.layered import LayeredModel
+from pipeline.models.min_batch_size import has_batch_norm
+from pipeline.models.profile_file import read_profile_file
+from pipeline.models.replay.batch import default_loss
+from pipeline.models.replay.cut import CutModel
+from pipeline.planning.balance import MAX_LOAD
+from pipeline.planning.microbatch_count import fastest_count, fitting_count
+from pipeline.replicas.collectives import Collectives
+from pipeline.schedules.config import stored_microbatches
+from pipeline.schedules.orders import schedule_of
+from pipeline.settings import Settings
+from pipeline.stage.rng import GENERATOR_LOCK
+from pipeline.train.layout_costs import strategy_of
+from pipeline.train.partitioning import static_partition
+from pipeline.train.plan import Task, microbatch_size
+from pipeline.train.profiling.memory_model import MemoryModel
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+# Tokens or rows whose matrix products take as long as reading the weights and adding up their gradients.
+OVERHEAD_ROWS = {"cpu": 64, "cuda": 512}
+PIXELS_PER_ROW = 3 * 16 * 16  # a vision transformer's patch
+MAX_PER_STAGE = 4  # micro-batches that are worth having for a smaller bubble (Huang et al., 2019)
+
+Choice = tuple[int, str]  # a count, and the reason for it
+
+
+def with_microbatches(
+    settings: Settings, memory: MemoryModel, collectives: Collectives | None, stored: Mapping[str, Any]
+) -> Settings:
+    """Return the settings with the count that the leader chooses. All ranks call it; a dry run has no `collectives`.
+
+    Args:
+        stored: the settings of the checkpoint that the run resumes, or {}.
+    """
+    if not settings.chooses_microbatches:
+        return settings
+    kept = _kept(settings, stored, workers=memory.world.num_stages)
+    count, reason = kept or memory.ask_leader(collectives, lambda: _choose(settings, memory))
+    schedule_of(settings.pipeline).check_microbatches(count, workers=memory.world.num_stages)
+    logger.info(f"{count} micro-batch{'es' * (count > 1)} a batch, {reason}; --microbatches sets another number")
+    return replace(settings, microbatches=count)
+
+
+def with_stored_microbatches(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Settings:
+    """Return the settings with the count of a checkpoint's `stored` ones, unless one is given."""
+    kept = _kept(settings, stored, workers=workers) if settings.chooses_microbatches else None
+    return settings if kept is None else replace(settings, microbatches=kept[0])
+
+
+def _kept(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Choice | None:
+    count = stored_microbatches(stored) if stored else None
+    is_possible = count is not None and _fewest(settings, workers) <= count <= settings.smallest_batch_size
+    return (count, "as in the checkpoint") if count is not None and is_possible else None
+
+
+def _fewest(settings: Settings, workers: int) -> int:
+    return workers if schedule_of(settings.pipeline).delayed else 1
+
+
+def _choose(settings: Settings, memory: MemoryModel) -> Choice:
+    task, model = memory.task, memory.task.model
+    if task.needs_single_samples:
+        return settings.smallest_batch_size, "since the samples differ in shape"
+    if isinstance(model, CutModel) and model.recipe.example is not model.recipe.batches.example:
+        return settings.num_microbatches, "since the model runs on that size, and not on two samples"
+    count, reason = _for_speed(settings, task, workers=memory.world.num_stages, device=memory.world.device.type)
+    if not memory.is_ample(settings) and (needed := _for_memory(settings, memory, count)) > count:
+        count, reason = needed, "to fit in memory"
+    return _of_profile(settings, count) or (count, reason)
+
+
+def _for_speed(settings: Settings, task: Task, *, workers: int, device: str) -> Choice:
+    if workers == 1:
+        return 1, "since one stage has no pipeline to fill"
+    batch, fewest = (
+        task.own_batch_size or settings.batch_size,
+        max(settings.num_microbatches, _fewest(settings, workers)),
+    )
+    most = fewest if _depends_on_batch(task.model) else MAX_PER_STAGE * workers
+    most = min(most, _most(settings, task, most))
+    strategy = strategy_of(settings)
+    count = fastest_count(
+        batch,
+        range(min(most, max(fewest, workers)), most + 1),
+        steps=lambda count: replace(strategy, microbatches=count).steps(workers),
+        overhead=OVERHEAD_ROWS.get(device, OVERHEAD_ROWS["cuda"]) / _rows_per_sample(task.model),
+    )
+    return count, f"to keep {workers} stages busy"
+
+
+def _for_memory(settings: Settings, memory: MemoryModel, fewest: int) -> int:
+    """Return the count that leaves room; that of the scripts for a model that cannot be measured, if it is more."""
+    task, counts = memory.task, static_partition(settings, memory.task, memory.world)
+    most = max(fewest, _most(settings, task, settings.smallest_batch_size))
+    usual = max(fewest, min(most, settings.num_microbatches))
+
+    def load(count: int) -> float:
+        return memory.load(replace(settings, microbatches=count), counts) or 0.0
+
+    if most == fewest or not load(most):
+        return usual
+    count = fitting_count(task.own_batch_size or settings.batch_size, range(fewest, most + 1), load=load)
+    return usual if count > usual and _depends_on_batch(task.model) and load(usual) <= MAX_LOAD else count
+
+
+def _most(settings: Settings, task: Task, wanted: int) -> int:
+    """Return the most micro-batches that a batch allows; the model is tried only if `wanted` makes single samples."""
+    samples = task.own_batch_size or settings.smallest_batch_size
+    with GENERATOR_LOCK:
+        least = 1 if 2 * wanted <= samples else task.least_samples
+    return max(1, min(settings.smallest_batch_size, samples // least))
+
+
+def _depends_on_batch(model: LayeredModel) -> bool:
+    """Whether smaller micro-batches may train worse, through BatchNorm or a loss that compares samples."""
+    with GENERATOR_LOCK:
+        return has_batch_norm(model) or (isinstance(model, CutModel) and model.recipe.loss is not default_loss)
+
+
+def _rows_per_sample(model: LayeredModel) -> int:
+    """Return about how many rows a sample adds to the matrix products: its tokens, frames or patches."""
+
+    def rows(shape: Sequence[int], elements: int, *, is_floating: bool) -> int:
+        if len(shape) > 3:
+            return elements // PIXELS_PER_ROW
+        return elements // max(1, shape[-1]) if is_floating and shape else elements
+
+    inputs = (each for each in model.sample(1) if not is_host_data(each))
+    return max(1, *(rows(each.shape, each.numel(), is_floating=each.is_floating_point()) for each in inputs))
+
+
+def _of_profile(settings: Settings, count: int) -> Choice | None:
+    """Return the count for the micro-batch size that an existing --profile has, if `count` gives another size."""
+    path = Path(settings.profile or "")
+    profile = attempt(lambda: read_profile_file(path)) if settings.profile and path.exists() else None
+    if profile is None or isinstance(profile, UserError):  # whoever needs it reports that
+        return None
+    size = profile.conditions.batch
+    for each in (count, settings.num_microbatches, settings.batch_size // size):
+        if 0 < each <= settings.smallest_batch_size and microbatch_size(replace(settings, microbatches=each)) == size:
+            return None if each == count else (each, f"as in {settings.profile}")
+    return None
