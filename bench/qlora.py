@@ -28,9 +28,7 @@ SIZES = {  # the values of SHAPE, the vocabulary, and whether the embeddings are
 }
 STAGES, STEPS, TOKENS, MIB = 4, 3, 8, 1 << 20
 SCRIPT = (sys.executable, str(Path(__file__).resolve()))
-CARDS = (
-    "nodes:\n  - host: localhost\n    workers: 4\n    gpus: [" + "{name: card, memory_gb: 24, speed: 1}," * 4 + "]\n"
-)
+CARDS = {"host": "localhost", "chief": True, "workers": 4, "gpus": [{"name": "card", "memory_gb": 24, "speed": 1}] * 4}
 
 
 def meta_model(size: str):
@@ -91,7 +89,7 @@ def rank(size: str) -> None:
 def run(label: str, *words: str, size: str, folder: Path) -> None:
     """Run `heturun WORDS`, and print its time and the peak of the largest process so far."""
     before, started = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
-    environment = {**os.environ, "QLORA_SIZE": size, "OMP_NUM_THREADS": "1"}
+    environment = {**os.environ, "QLORA_SIZE": size, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
     subprocess.run([sys.executable, "-m", "heturun", *words], cwd=folder, env=environment, check=True)
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     cpu_s = used.ru_utime + used.ru_stime - before.ru_utime - before.ru_stime
@@ -115,7 +113,7 @@ def train(size: str, folder: Path) -> None:
 
 
 def plan(size: str, folder: Path) -> None:
-    (folder / "cards.yml").write_text(CARDS)
+    (folder / "cards.yml").write_text(json.dumps({"nodes": [CARDS]}))
     flags = ("--batch-size", str(STAGES), "--microbatches", str(STAGES))
     run("dry run", "-w", str(STAGES), "--dry-run", *SCRIPT, "--placement", f"{STAGES}x1", size=size, folder=folder)
     run("profile", "profile", "--out", "profile.json", "--", *SCRIPT, "--timeout", "7200", size=size, folder=folder)

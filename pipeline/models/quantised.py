@@ -31,6 +31,7 @@ SCALE_KEYS = (
     *(f"weight.quant_state.bitsandbytes__{kind}" for kind in ("nf4", "fp4")),
     *("SCB", "weight_format"),
 )
+SLICE = 1 << 21  # values that are quantised to 4 bits at a time, which takes 14 bytes for each on a CPU
 NESTED_BLOCK = 256  # scales per block under double quantisation
 
 
@@ -198,11 +199,17 @@ class Quantisation(NamedTuple):
         if self.kind == "int8":
             rows, scales, _ = functional.int8_vectorwise_quant(value.half())
             return {VALUE: rows, "SCB": scales, "weight_format": torch.tensor(0, dtype=torch.uint8)}
-        packed, state = functional.quantize_4bit(
-            value, blocksize=self.blocksize, compress_statistics=self.nested, quant_type=self.kind,
-            quant_storage=getattr(torch, self.storage),
-        )  # fmt: skip
-        return {VALUE: packed} | {f"weight.{key}": each for key, each in state.as_dict(packed=True).items()}
+        options = {"blocksize": self.blocksize, "quant_type": self.kind, "quant_storage": getattr(torch, self.storage)}
+        parts = [functional.quantize_4bit(each, **options) for each in value.view(-1).split(SLICE)]
+        state = parts[0][1]
+        state.shape, state.absmax = value.shape, torch.cat([each.absmax for _, each in parts])
+        if self.nested:
+            state.nested, state.offset = True, state.absmax.mean()
+            state.absmax, state.state2 = functional.quantize_blockwise(
+                state.absmax - state.offset, blocksize=NESTED_BLOCK
+            )
+        scales = {f"weight.{key}": each for key, each in state.as_dict(packed=True).items()}
+        return {VALUE: torch.cat([packed for packed, _ in parts]), **scales}
 
 
 def quantisation_of(layer: Any) -> tuple[Quantisation, torch.Size, torch.dtype]:

@@ -111,7 +111,8 @@ def test_a_resume_with_another_quantisation_is_refused():
         heturun.fit(with_lora(on_meta("fp4")), ROWS, init="base", resume="saved", epochs=2, **SGD)
 
 
-def test_the_transposed_weights_of_a_bfloat16_gpt2_are_quantised_as_transformers_does():
+def test_the_transposed_weights_of_a_bfloat16_gpt2_are_quantised_as_transformers_does(monkeypatch):
+    monkeypatch.setattr("pipeline.models.quantised.SLICE", 640)
     config = hf.GPT2Config(vocab_size=32, n_positions=8, n_embd=32, n_layer=1, n_head=2)
     hf.GPT2LMHeadModel(config).bfloat16().save_pretrained("gpt2")
     model, expected = on_meta("nf4", "gpt2"), pretrained("nf4", "gpt2")
