@@ -33,6 +33,7 @@ from pipeline.models.module_copies import with_tensors
 from pipeline.models.quantised import quantised_layers
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.units import copy_modules, named_state
+from pipeline.models.tensor_subclasses import dequantised, flattened, is_wrapper
 from pipeline.stage.state_dict import EXTRA_STATE, packed
 
 logger = get_logger(__name__)
@@ -76,6 +77,8 @@ def export_model(
     trained.register_state_dict_post_hook(_pack_extra_state)  # type: ignore[no-untyped-call]
     is_file = not hasattr(trained, "save_pretrained") or target.suffix == ".safetensors"
     unchecked = {id(layer.weight) for _, layer in quantised_layers(trained)}  # packed bits may look like NaN
+    if not (is_file or is_peft_model(source) or hasattr(source, "hf_quantizer")):  # its config has no quantisation
+        trained = with_tensors(trained, dequantised)
     if is_peft_model(source) and not is_file:  # an adapter does not need the base model's weights
         unchecked |= {id(each) for each in trained.parameters() if each.is_meta and not each.requires_grad}
     _finite({name: each for name, each in trained.named_parameters() if id(each) not in unchecked})
@@ -97,10 +100,10 @@ def whole_model(model: nn.Module | LayeredModel, weights: Mapping[str, Any]) -> 
         raise UserError("result.model needs an nn.Module, and this model is hand-written blocks; use result.weights")
     own = {
         each.untyped_storage().data_ptr()
-        for each in source.parameters()
+        for each in flattened(dict(source.named_parameters())).values()
         if type(each.data) is Tensor and not each.is_meta
     }
-    weights = {name: packed(each) for name, each in weights.items()}
+    weights = flattened({name: packed(each) for name, each in weights.items()})
     weights |= {name: each.clone() for name, each in weights.items() if each.untyped_storage().data_ptr() in own}
     twin = _twins(source, weights)
     try:
@@ -164,7 +167,7 @@ def _finite(weights: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
     for name, tensor in weights.items():
         if tensor.is_meta:
             raise UserError(f"{name} has no value, so nothing was exported; give init= a file that holds it")
-        if tensor.is_floating_point() and bool(tensor.isnan().any()):
+        if tensor.is_floating_point() and not is_wrapper(tensor) and bool(tensor.isnan().any()):
             raise UserError(f"{name} is NaN, so nothing was exported; train with a lower learning rate")
     return weights
 
@@ -186,7 +189,7 @@ def write_file(state: Mapping[str, Tensor], target: Path, metadata: Mapping[str,
     for name, value in state.items():
         if not isinstance(value, Tensor):
             raise UserError(f"{name} in the state dict is not a tensor, which safetensors needs; use torch.save")
-        value = value.detach().cpu().contiguous()
+        value = dequantised(value.detach()).cpu().contiguous()
         storage = value.untyped_storage().data_ptr()
         tensors[name] = value.clone() if storage in seen else value  # safetensors refuses shared memory
         seen.add(storage)

@@ -24,6 +24,7 @@ from pipeline.models.origins import BASE, Origin
 from pipeline.models.quantised import entry_name, put_scales
 from pipeline.models.replay.released import give_value, parameter_like
 from pipeline.models.replay.units import named_state
+from pipeline.models.tensor_subclasses import flattened, unflattened
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import find_homes
 from pipeline.train.worker import Worker
@@ -43,8 +44,9 @@ def stage_weights(stage: Stage, *, copy: bool = True) -> Weights:
 
 def _copied(weights: Weights, stage: Stage) -> Weights:
     """Copy a stage's weights to the CPU, except the frozen parameters that are there."""
+    frozen = flattened(stage.weights.frozen)
     return {
-        name: each.to("cpu", copy=name not in stage.weights.frozen, memory_format=torch.contiguous_format)
+        name: each.to("cpu", copy=name not in frozen, memory_format=torch.contiguous_format)
         for name, each in weights.items()
     }
 
@@ -140,7 +142,19 @@ class LeftOutWeights:
 
 def values_by_id(model: nn.Module, weights: Mapping[str, Tensor]) -> dict[int, Tensor]:
     """Return id(tensor) -> value, for the model's tensors that `weights` has under any of their names."""
-    return {id(tensor): weights[name] for name, tensor in named_state(model) if name in weights}
+    found = ((tensor, unflattened(tensor, name, weights)) for name, tensor in named_state(model))
+    return {id(tensor): value for tensor, value in found if value is not None}
+
+
+def with_wrappers(model: object, weights: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `weights` with the model's tensor subclasses whole again, as its state dict has them."""
+    whole = dict(weights)
+    for name, tensor in named_state(model) if isinstance(model, nn.Module) else ():
+        if name not in whole and (value := unflattened(tensor, name, whole)) is not None:
+            for part in flattened({name: value}):
+                del whole[part]
+            whole[name] = value
+    return whole
 
 
 def put_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> None:

@@ -37,6 +37,7 @@ from pipeline.models.layered import LayeredModel
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.released import Released
+from pipeline.models.tensor_subclasses import flattened
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
@@ -209,7 +210,8 @@ def _run(
         if not was_frozen:
             gc.unfreeze()  # the trainer froze all objects, its own among them
     if hooks.module is not None:
-        names = dict(hooks.module.named_parameters(remove_duplicate=False))  # it has the rest, if it was trained itself
+        # It has the rest, if it was trained itself.
+        names = flattened(dict(hooks.module.named_parameters(remove_duplicate=False)))
         put_weights(hooks.module, {k: v for k, v in hooks.own.items() if k in names or world.identity.threads})
     return Result(
         steps=hooks.steps,

@@ -22,6 +22,7 @@ from pipeline.models.layered import LayeredModel, build_selected
 from pipeline.models.quantised import attached_tensors
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.units import named_state
+from pipeline.models.tensor_subclasses import flattened
 from pipeline.replicas.collectives import Collectives
 
 TOLERANCE = 1e-4  # of constants that two hosts compute with different rounding
@@ -62,12 +63,13 @@ def _source_of(model: LayeredModel) -> nn.Module:
 
 def _tensors_of(model: nn.Module) -> dict[str, Tensor]:
     """Return the parameters, the buffers, and the tensors in plain attributes."""
-    return {
+    found = {
         f"{path}.{name}".lstrip("."): value
         for path, module in model.named_modules()
         for name, value in {**vars(module), **module._buffers, **module._parameters}.items()
         if isinstance(value, Tensor) and value.layout is torch.strided and value.numel()
     }
+    return flattened(found)
 
 
 def _copy_first(tensors: Mapping[str, Tensor], group: dist.ProcessGroup, world: World) -> None:
@@ -103,7 +105,7 @@ def _crc(tensor: Tensor) -> int:
 
 def _check_same_constants(model: nn.Module, collectives: Collectives) -> None:
     """Refuse random tensors outside the state dict, which elastic replicas cannot copy from each other."""
-    state = {name for name, _ in named_state(model)}
+    state = flattened(dict(named_state(model)))
     mine = {
         name: _checksum(tensor)
         for name, tensor in _tensors_of(model).items()

@@ -13,7 +13,7 @@ from typing import Any
 from torch import nn
 
 from pipeline.api.export import export_model, whole_model
-from pipeline.api.final_weights import IS_NONE, ORIGIN, LeftOutWeights
+from pipeline.api.final_weights import IS_NONE, ORIGIN, LeftOutWeights, with_wrappers
 from pipeline.api.generation import Generation
 from pipeline.api.model_files import checked_processing_class
 from pipeline.core.log import get_logger
@@ -52,7 +52,7 @@ class Result:
             state = {
                 name: unpacked(each) for name, each in self._weights.items() if not name.endswith((IS_NONE, ORIGIN))
             }
-            object.__setattr__(self, "_weights", state)
+            object.__setattr__(self, "_weights", with_wrappers(self._model, state))
 
     @cached_property
     def weights(self) -> Mapping[str, Any] | None:

@@ -37,6 +37,7 @@ from pipeline.models.tensor_access import (
     set_value,
     tensors_in,
 )
+from pipeline.models.tensor_subclasses import is_wrapper, map_inner
 
 LARGE_BUFFER = 1 << 20  # bytes from which a buffer is treated as a weight
 COPY_BUDGET = 1 << 30  # bytes of copies of tensors outside the model, such as a teacher's; the smallest are copied
@@ -87,6 +88,7 @@ class Probe(TorchFunctionMode):
         self.written: set[int] = set()
         self._originals: dict[int, _Original] = {}
         self._loaded: set[int] = set()
+        self._moved = ExitStack()  # returns wrapper subclasses, which keep their memory, to their own device
         self._attached: dict[int, list[tuple[Attached, Tensor]]] = {}  # by the id of their parameter
         self._large: dict[int, str] = {}  # the matrices that can be sketched
         self._sketched: dict[int, str] = {}
@@ -161,6 +163,9 @@ class Probe(TorchFunctionMode):
     def _load(self, tensors: Iterable[Tensor]) -> None:
         with _plainly():
             for tensor in tensors:
+                if is_wrapper(tensor) and id(tensor) in self._originals and tensor.device != self.device:
+                    self._moved.callback(set_value, tensor, tensor.detach())
+                    set_value(tensor, map_inner(tensor, lambda inner: inner.to(self.device)))
                 if id(tensor) not in self._loaded:
                     attached = self._attached.get(id(tensor), [])
                     self._fill(tensor, partial(stand_ins.stand_in, quantised=bool(attached)))
@@ -194,6 +199,7 @@ class Probe(TorchFunctionMode):
     def unload(self) -> None:
         """Free the loaded weights and their gradients; what was written to them is lost."""
         with _plainly():
+            self._moved.close()
             while self._loaded:
                 original = self._originals[self._loaded.pop()]
                 if _was_written(original):
@@ -233,6 +239,7 @@ class Probe(TorchFunctionMode):
 
     def _close(self) -> None:
         with _plainly():
+            self._moved.close()
             self.snapshot.restore()
             for original in self._originals.values():
                 tensor = original.tensor

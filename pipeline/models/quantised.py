@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.tensor_access import set_value
+from pipeline.models.tensor_subclasses import is_wrapper
 
 logger = get_logger(__name__, rank_zero_only=True)
 
@@ -48,7 +49,7 @@ def is_quantised(module: Any) -> bool:
 
 def is_packed(module: nn.Module, key: str) -> bool:
     """Whether a module's parameter `key` is a quantised weight."""
-    return key == "weight" and is_quantised(module)
+    return (key == "weight" and is_quantised(module)) or is_wrapper(module._parameters.get(key))
 
 
 def quantised_layers(model: nn.Module) -> Iterator[tuple[str, Any]]:

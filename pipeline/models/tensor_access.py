@@ -9,6 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from pipeline.models.tensor_subclasses import is_wrapper
+
 # Functions that a placeholder answers as well as the real tensor.
 METADATA = frozenset(
     """
@@ -67,9 +69,11 @@ def placeholder(shape: Sequence[int], dtype: torch.dtype, device: torch.device |
 
 
 def set_value(tensor: Tensor, value: Tensor) -> None:
-    """Make `value` the memory of `tensor`, as `tensor.data = value` does, but also to and from the meta device."""
+    """Make `value` the memory of `tensor`, as `tensor.data = value` does, but also for meta tensors and wrappers."""
     with torch._C.DisableTorchFunction():
-        if tensor.is_meta == value.is_meta:
+        if is_wrapper(value):
+            vars(tensor).update(vars(value))  # its inner tensors
+        if tensor.is_meta == value.is_meta and not is_wrapper(value):
             tensor.data = value
             return
         hooks, accumulation_hooks = tensor._backward_hooks, tensor._post_accumulate_grad_hooks

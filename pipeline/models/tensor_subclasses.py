@@ -16,6 +16,8 @@ from torch import Tensor
 
 from pipeline.errors import UserError
 
+SKELETON = "_skeleton"  # the attribute in which a released wrapper keeps its structure, on the meta device
+
 
 def is_wrapper(value: Any) -> bool:
     """Whether a value is a tensor whose data are in inner tensors."""
@@ -40,10 +42,21 @@ def flattened(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 def unflattened(like: Tensor, name: str, tensors: Mapping[str, Tensor]) -> Tensor | None:
     """Return the tensor of this name, with the structure of `like`, from `flattened` ones; None if it is not there."""
+    like = vars(like).get(SKELETON, like)
     if name in tensors or not is_wrapper(like):
         return tensors.get(name)
     inner = {key: unflattened(each, f"{name}.{key}", tensors) for key, each in inner_tensors(like).items()}
     return None if any(each is None for each in inner.values()) else _with_inner(like, inner)
+
+
+def dequantised(tensor: Tensor) -> Tensor:
+    """Return the values of a quantised weight as a plain tensor, and any other tensor as it is."""
+    if not is_wrapper(tensor):
+        return tensor
+    if type(tensor).dequantize is not Tensor.dequantize:
+        return tensor.dequantize().to(tensor.dtype)
+    identity = torch.eye(tensor.shape[1], dtype=tensor.dtype, device=tensor.device)
+    return torch.nn.functional.linear(identity, tensor).T  # which every format supports
 
 
 def map_inner(wrapper: Tensor, function: Callable[[Tensor], Tensor]) -> Tensor:

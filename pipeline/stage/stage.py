@@ -33,6 +33,7 @@ from pipeline.models.replay.intercept import UnitSeeds
 from pipeline.models.replay.outputs import active_recorder
 from pipeline.models.snapshot import Reachable
 from pipeline.models.tensor_access import hook_tables, without_hooks
+from pipeline.models.tensor_subclasses import flattened
 from pipeline.schedules.program import MAX_KEPT_BY_LAYER
 from pipeline.stage.blocks import BlockModule, StageOptions, compiler, deferred_norms, prepare
 from pipeline.stage.chunk import Chunk, InFlight
@@ -616,11 +617,12 @@ class Stage:
         # A backward may have an older version in the modules, and a tied parameter may have its name elsewhere.
         owners = {tie.owner_name for tie in self.ties}
         values = {name: leaves[slot] for name, slot in weights.slot_of.items()} | weights.frozen
-        return state | {
+        state |= {
             f"model.{name}": value.detach()
             for name, value in values.items()
             if name in owners or f"model.{name}" in state
         }
+        return flattened(state)
 
     def snapshot(self, live: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return CPU copies of these state tensors; called by another thread, which blocks updates meanwhile.
@@ -634,13 +636,13 @@ class Stage:
 
     def borrowed_state(self) -> dict[str, Tensor]:
         """Return the borrowed parameters as targets for loading weights, keyed by 'model.' + the owner's name."""
-        return {f"model.{loan.owner_name}": loan.value for loan in self.borrowed}
+        return flattened({f"model.{loan.owner_name}": loan.value for loan in self.borrowed})
 
     def frozen_copies(self) -> dict[str, Tensor]:
         """Return the state that other stages store but never send, and that a joining replica must be given."""
-        frozen = {f"model.{tie.owner_name}" for tie in self.ties if tie.frozen}
+        frozen = {tie.owner_name for tie in self.ties if tie.frozen}
         outer = read_homes({f"model.{name}": home for name, home in self._outer_homes.items() if home.is_extra})
-        copies = {name: tensor for name, tensor in self.borrowed_state().items() if name in frozen}
+        copies = flattened({f"model.{e.owner_name}": e.value for e in self.borrowed if e.owner_name in frozen})
         return copies | {name: value for name, value in outer.items() if value is not None}
 
 

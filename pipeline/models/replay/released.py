@@ -29,6 +29,7 @@ from pipeline.models.tensor_access import (
     tensors_in,
     writes_in_place,
 )
+from pipeline.models.tensor_subclasses import SKELETON, inner_tensors, is_wrapper, map_inner
 
 # The stage's device while it runs a forward, which must find every weight there, as in `x.to(self.weight.device)`.
 FORWARD_DEVICE: ContextVar[torch.device | None] = ContextVar("forward_device", default=None)
@@ -84,6 +85,9 @@ def release(tensor: Tensor, location: str, stage_device: torch.device | None = N
     """
     if not isinstance(tensor, Released):
         tensor.grad = None
+        if is_wrapper(tensor):
+            skeleton = map_inner(tensor, lambda inner: inner.to("meta"))
+            vars(tensor).update(inner_tensors(skeleton), **{SKELETON: skeleton})
         set_value(tensor, torch.empty(tensor.shape, dtype=tensor.dtype, device="meta"))
         vars(tensor)["_own_class"] = type(tensor)
         tensor.__class__ = ReleasedParameter if isinstance(tensor, nn.Parameter) else Released

@@ -14,6 +14,7 @@ from pipeline.errors import UserError
 from pipeline.models.quantised import attached_tensors
 from pipeline.models.replay.released import parameter_like
 from pipeline.models.tensor_access import views_of_others
+from pipeline.models.tensor_subclasses import is_wrapper
 
 _LISTS = (nn.ModuleList, nn.Sequential, nn.ModuleDict)
 _NOT_UNITS = (nn.ParameterList, nn.ParameterDict, torch.jit.ScriptModule)
@@ -181,6 +182,11 @@ def check_is_module(model: nn.Module) -> None:
     first: dict[int, str] = {}
     for name, tensor in model.named_parameters():
         is_trained = not is_lazy(tensor) and tensor.requires_grad and not tensor.is_meta and tensor.numel()
+        if is_trained and is_wrapper(tensor):
+            raise UserError(
+                f"{name} is a {type(tensor).__name__} that requires a gradient, but only plain tensors can be trained; "
+                "freeze it and train an adapter, or leave it unquantised"
+            )
         if is_trained and id(tensor) not in views and first.setdefault(tensor.data_ptr(), name) != name:
             raise UserError(
                 f"{first[tensor.data_ptr()]} and {name} are two Parameters over parts of the same memory; slice one "

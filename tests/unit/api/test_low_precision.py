@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 import torch
+import transformers
 from safetensors.torch import load_file
 from torch import nn
 
@@ -19,6 +20,8 @@ from pipeline.replicas.flat_params import StageVector
 from pipeline.stage.optim import float32_step
 from pipeline.stage.optim.rounding import PERIOD, round_into
 from tests.conftest import thorough
+from tests.helpers import torchao_script
+from tests.helpers.heturun_jobs import heturun as run_heturun
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.tiny_llama import BATCH, llama, plain_training, train_threads
 from tests.helpers.tiny_task import without_plots
@@ -244,3 +247,29 @@ def test_replicas_round_alike_with_a_plugin_that_draws_random_numbers(tmp_path):
     replicas = train_threads(Slope(), DATA, loss=slope, pipelines=2, **options)
     assert_equal(*replicas)
     assert descent(replicas[0]) == pytest.approx(4e-3, rel=0.15)
+
+
+def test_torchaos_weights_survive_a_resume_and_both_kinds_of_export():
+    whole, resumed, model = torchao_script.train()
+    torchao_script.assert_as_plain_loop(whole, resumed)
+    assert type(resumed.weights["lm_head.weight"]) is type(model.lm_head.weight) is not nn.Parameter
+    llama().save_pretrained("base")
+    config = transformers.TorchAoConfig(torchao_script.Int8WeightOnlyConfig())
+    model = transformers.AutoModelForCausalLM.from_pretrained("base", quantization_config=config)
+    loaded = transformers.AutoModelForCausalLM.from_pretrained(heturun.fit(model, BATCH, **WHOLE_BATCH).export("int8"))
+    assert loaded.model.layers[0].mlp.up_proj.weight.qdata.dtype is torch.int8
+    assert torch.equal(loaded(**BATCH).logits, model(**BATCH).logits)
+
+
+def test_quantised_weights_that_require_a_gradient_are_refused():
+    with pytest.raises(UserError, match="Int8Tensor that requires a gradient"):
+        heturun.fit(torchao_script.quantised().requires_grad_(), BATCH)
+
+
+@thorough
+@pytest.mark.integration
+@pytest.mark.forkable
+def test_torchaos_weights_are_shared_stored_and_gathered_by_two_stages(tmp_path):
+    command = ("-w", "2", sys.executable, torchao_script.__file__, "--placement", "2x1", "--device", "cpu")
+    done = run_heturun(*command, cwd=tmp_path)
+    assert done.returncode == 0 and "as a plain loop" in done.stdout, done.stdout + done.stderr
