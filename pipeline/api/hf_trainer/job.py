@@ -31,8 +31,10 @@ from pipeline.datasets.user_batches import prepare_own_batches
 from pipeline.errors import PeerLost, Preempted, TooFewReplicas, UserError
 from pipeline.models.replay.released import Released
 from pipeline.models.tensor_access import tensors_in
+from pipeline.replicas.collectives import StaticCollectives
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
+from pipeline.replicas.last_stages import transfer
 from pipeline.train.interrupts import Decision, decide, signal_votes
 from pipeline.train.plan import AMP
 
@@ -207,6 +209,12 @@ class TrainerJob(Pipeline):
         with self._call():
             self._rank.agree("evaluate")
             return self._rank.trainer.collectives.reference_value(value)
+
+    def from_pipeline(self, source: int, value: Any) -> Any:
+        """Return the nested host tensors that this stage has in one pipeline of a static job."""
+        collectives = self._rank.trainer.collectives
+        assert isinstance(collectives, StaticCollectives)
+        return transfer(value, collectives.column(), source=source)
 
     def synchronise(self) -> None:
         """Give all pipelines the same weights and statistics, which under local SGD they do not have in general."""

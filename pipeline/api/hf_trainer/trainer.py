@@ -12,16 +12,22 @@ from __future__ import annotations
 import json
 import os
 import shutil
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from functools import cache, partial
+from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 import torch
 import transformers
 from accelerate.optimizer import AcceleratedOptimizer
+from accelerate.utils import send_to_device
 from accelerate.utils.memory import clear_device_cache
 from torch import Tensor, nn
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME, TRAINER_STATE_NAME, TRAINING_ARGS_NAME
+from transformers.trainer_utils import has_length
 from typing_extensions import override
 
 from pipeline.api.hf_trainer import checks
@@ -258,13 +264,58 @@ class Trainer(transformers.Trainer):
     # --- evaluation
 
     @override
-    def evaluation_loop(self, dataloader: Any, *more: Any, **named: Any) -> Any:
+    def evaluation_loop(
+        self,
+        dataloader: Any,
+        description: str,
+        prediction_loss_only: bool | None = None,
+        ignore_keys: list[str] | None = None,
+        metric_key_prefix: str = "eval",
+    ) -> Any:
         job = self._ensure_started(dataloader)
         job.synchronise()
-        output: Any = super().evaluation_loop(dataloader, *more, **named)
+        loss_only = self.args.prediction_loss_only if prediction_loss_only is None else prediction_loss_only
+        with (
+            self._predicting_ahead(dataloader, loss_only, ignore_keys) if self._may_share(dataloader) else nullcontext()
+        ):
+            output: Any = super().evaluation_loop(dataloader, description, loss_only, ignore_keys, metric_key_prefix)
         numbers = {name: value for name, value in output.metrics.items() if isinstance(value, int | float)}
         output.metrics.update(job.reference(numbers))  # devices may round differently, and all must decide alike
         return output
+
+    def _may_share(self, loader: Any) -> bool:
+        """Whether the pipelines may divide an evaluation: none may be lost, and no subclass sees the batches."""
+        steps = (transformers.Trainer.prediction_step, transformers.Seq2SeqTrainer.prediction_step)
+        is_stock = type(self).prediction_step in steps and type(self).compute_loss is transformers.Trainer.compute_loss
+        has_peers = self._world.num_pipelines > 1 and not self._running.settings.elastic
+        return is_stock and has_peers and has_length(loader) and not self.args.batch_eval_metrics
+
+    @contextmanager
+    def _predicting_ahead(self, loader: Any, loss_only: bool, ignore_keys: list[str] | None) -> Iterator[None]:
+        """Let the pipelines take the batches in turn; in the body, `prediction_step` returns their results."""
+        job, handler, own = self._running, self.callback_handler, deque[Any]()
+        handler.eval_dataloader, preprocess = loader, self.preprocess_logits_for_metrics
+        self.model.eval()
+        with kept_generators(self._world.device):  # so that the loop draws the same batches
+            batches = iter(loader)
+            while turn := list(islice(batches, job.num_pipelines)):
+                for inputs in turn[job.pipeline : job.pipeline + 1]:
+                    loss, logits, labels = self.prediction_step(self.model, inputs, loss_only, ignore_keys=ignore_keys)
+                    logits = logits if preprocess is None or logits is None else preprocess(logits, labels)
+                    own.append(send_to_device((loss, logits, labels), "cpu"))
+                for _ in turn:
+                    self.control = handler.on_prediction_step(self.args, self.state, self.control)
+        sources = cycle(range(job.num_pipelines))
+
+        def prediction_step(*_: Any, **__: Any) -> Any:
+            source = next(sources)
+            return job.from_pipeline(source, own.popleft() if source == job.pipeline else None)
+
+        with (
+            replaced(self, prediction_step=prediction_step, preprocess_logits_for_metrics=None),
+            replaced(handler, on_prediction_step=lambda args, state, control: control),
+        ):
+            yield
 
     # --- checkpoints
 
