@@ -222,6 +222,7 @@ def _of_trl(run, name, model, rows, **more):
 
     import datasets
 
+    datasets.disable_progress_bars()
     kind = "SEQ_CLS" if name == "Reward" else "CAUSAL_LM"
     trainer = run.adapt(getattr(trl, f"{name}Trainer"))(
         model=model,

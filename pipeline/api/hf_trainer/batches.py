@@ -54,12 +54,17 @@ class KeepingCollator:
     collate: Callable[[Any], Any]
 
     def __call__(self, samples: Sequence[Any]) -> Any:
-        copies = [dict(each) if isinstance(each, Mapping) else each for each in samples]  # a collator may change them
+        copies = _copies(samples)
         batch = self.collate(samples)
         if not isinstance(batch, Mapping):
             return batch
         rows = Rows(dict(batch)).samples(len(samples))
         return batch if rows is not None and rows.divisible else {**batch, SAMPLES: _Samples(copies)}
+
+
+def _copies(samples: Sequence[Any]) -> list[Any]:
+    """Return samples that a collator may remove keys from."""
+    return [dict(each) if isinstance(each, Mapping) else each for each in samples]
 
 
 class GlobalBatch:
@@ -78,15 +83,13 @@ class GlobalBatch:
         self.is_divisible = self._kept is not None or (rows is not None and rows.divisible)
 
     def part(self, rows: range) -> dict[str, Any]:
-        """Return the batch of these samples."""
+        """Return the batch of these samples; after the last comes the first again."""
         if len(rows) == self.size:
             return self.inputs
+        indices = [row % self.size for row in rows]
         if self._kept is None:
-            return dict(Rows(self.inputs).select(self.size, slice(rows.start, rows.stop)))
-        samples = self._kept.samples[rows.start : rows.stop]
-        return dict(
-            self._prepare(self._collate([dict(each) if isinstance(each, Mapping) else each for each in samples]))
-        )
+            return dict(Rows(self.inputs).select(self.size, indices))
+        return dict(self._prepare(self._collate(_copies([self._kept.samples[index] for index in indices]))))
 
     def example(self, count: Count | None) -> dict[str, Any]:
         """Return two or three samples to cut the model on, with something to count if possible."""

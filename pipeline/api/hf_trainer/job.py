@@ -27,7 +27,7 @@ from pipeline.cluster.signals import current_watch
 from pipeline.cluster.world import World
 from pipeline.core.log import STDOUT, get_logger, logging_rank, muted
 from pipeline.datasets.counting import Count
-from pipeline.datasets.user_batches import prepare_own_batches
+from pipeline.datasets.user_batches import UserData, prepare_own_batches
 from pipeline.errors import PeerLost, Preempted, TooFewReplicas, UserError
 from pipeline.models.replay.released import Released
 from pipeline.models.tensor_access import tensors_in
@@ -111,11 +111,7 @@ class TrainerJob(Pipeline):
                     "the batches have no row per sample, so they cannot be divided among the pipelines; let the loader "
                     "use the trainer's data_collator, or use one pipeline"
                 )
-            example = batch.example(counts[0])
-            first = [microbatch(example, items=count_items(example))]
-            self._start(
-                prepare_own_batches(self.model, first, loss=self.loss, count=self._count, conditions=self._conditions)
-            )
+            self._start(self._data_of(batch, counts[0], count_items))
             trainer = self._rank.trainer
             if not hasattr(self.model, "generate"):
                 self._rank.generation = Generation(self.model, trainer, for_forward=True)
@@ -126,6 +122,19 @@ class TrainerJob(Pipeline):
             if found is None and planned * world.num_pipelines > 1:
                 logger.warning(_not_a_mean(world, is_split=parts > 1))
         self._running.append(self)
+
+    def _data_of(self, batch: GlobalBatch, count: Count | None, count_items: Callable[[Any], Any]) -> UserData:
+        """Return the example to cut the model on, and real micro-batches of any size to measure it with."""
+
+        def of(inputs: Mapping[str, Any]) -> dict[str, Any]:
+            items = count_items(inputs)
+            return microbatch(inputs, items=None if items is None else max(1.0, float(items)))
+
+        data = prepare_own_batches(self.model, [of(batch.example(count))], loss=self.loss, count=self._count)
+        samples = data.batches.with_samples(
+            lambda size: of(batch.part(range(size if batch.is_divisible else batch.size)))
+        )
+        return replace(data, batches=samples)
 
     def update(self, step: Step) -> float:
         """Make one update, and return the loss of the global batches; the same on all ranks."""
