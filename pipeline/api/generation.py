@@ -19,7 +19,7 @@ from pipeline.errors import PeerLost, UserError
 from pipeline.models.modes import saved_modes
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.tensor_access import tensors_in
-from pipeline.train.trainer import Trainer
+from pipeline.train.worker import Worker
 
 _ALL_RANKS = "all ranks of a pipeline must call it, so branch on is_main only to print the result"
 
@@ -37,7 +37,7 @@ class Generation:
     has no `generate`.
     """
 
-    def __init__(self, model: object, trainer: Trainer | None = None, *, for_forward: bool = False) -> None:
+    def __init__(self, model: object, trainer: Worker | None = None, *, for_forward: bool = False) -> None:
         self._model, self._link = model, None
         self._device = None if trainer is None or trainer.world.identity.threads else trainer.world.device
         cut = None if trainer is None else trainer.task.model
@@ -76,7 +76,7 @@ class Generation:
         device = self._device or next((each.device for each in model.parameters()), torch.device("cpu"))
         inputs = tensors_in((args, kwargs))
         own: Any = type(model)  # the class's method, since a caller may have put `pipe.generate` in its place
-        function = method or (partial(own.generate, model) if hasattr(own, "generate") else model.generate)
+        function: Any = method or (partial(own.generate, model) if hasattr(own, "generate") else model.generate)
         with torch.inference_mode(False), torch.no_grad(), _evaluating(model, self._device):
             args, kwargs = tree_map_only(Tensor, lambda each: each.to(device, copy=True), (args, kwargs))
             call = partial(function, *args, **kwargs)

@@ -394,9 +394,8 @@ class Pipeline:
         if self._resume is not None:
             copy_weights(self._model, self._checkpoints.weights(self._resume))
         elif self.settings.init is not None:
-            copy_weights(
-                self._model, {k: read() for k, read in stored_weights(self._model, self.settings.init).items()}
-            )
+            stored = stored_weights(self._model, self.settings.init)
+            copy_weights(self._model, {name: each.value() for name, each in stored.items()})
 
     def forward(
         self,

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from pipeline.api.export import WEIGHTS_FILE, one_line, save_processing_class, tolerate_bad_configs
 from pipeline.api.final_weights import copy_weights
-from pipeline.checkpointing.pretrained import open_source
+from pipeline.checkpointing.pretrained import Source, open_source
 from pipeline.checkpointing.weight_names import pair_names
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
@@ -141,7 +141,7 @@ def load_exported(model: nn.Module, path: Path) -> None:
     Raises:
         UserError: the export lacks a trained weight, or has another shape for one. Nothing is changed then.
     """
-    state, readers = dict(named_state(model)), {}
+    state, readers = dict(named_state(model)), dict[int, tuple[Source, str]]()
     if _is_peft(model) and path.is_dir():
         sources = [(open_source(path / file), names) for file, names in layout_of(model).items()]
     else:

@@ -96,3 +96,23 @@ def test_a_released_checkpoint_becomes_safetensors(release):
     folder = next(path.parent for path in sorted((RELEASES / release).rglob("checkpoint.json")))
     export([str(folder), "old"])
     assert_close(load_file("old/model.safetensors"), dcp.read_weights(folder))
+
+
+@pytest.mark.parametrize("source", ["init", "load"])
+def test_a_loop_generates_before_its_first_step_with_the_weights_that_it_starts_from(source):
+    trained, model = built("gpt2"), built("gpt2")
+    with heturun.Pipeline(trained, torch.optim.SGD(trained.parameters(), lr=1.0), device="cpu") as pipe:
+        pipe.step(text(4, False))
+        pipe.save("run")
+        pipe.export("tuned")
+    options = {"init": "tuned"} if source == "init" else {}
+    prompt = {
+        "inputs": torch.tensor([[5]]),
+        "max_new_tokens": 2,
+        "return_dict_in_generate": True,
+        "output_logits": True,
+    }
+    with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), lr=1.0), device="cpu", **options) as pipe:
+        if source == "load":
+            pipe.load("run")
+        assert_close(pipe.generate(**prompt).logits, trained.eval().generate(**prompt).logits)
