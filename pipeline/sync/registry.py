@@ -195,7 +195,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         "neighbours in the `--topology`; on the complete graph this is an all-reduce",
         gossips=True,
         local=True,
-        footprint=Footprint(3, 3, 4.8),
+        footprint=Footprint(3, 3, 4.1),
         whole_mean=True,
     ),
     "sgp": SynchroniserEntry(

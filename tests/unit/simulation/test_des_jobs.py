@@ -143,6 +143,11 @@ def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:
     assert not first_violation(case.but(**as_found, faults=faults))
 
 
+@pytest.mark.parametrize("seed", [52002838, 52003125, 52003581, 52003853, 52003936])
+def test_seeds_whose_segments_once_ended_inside_an_update_pass(seed: int) -> None:
+    assert not first_violation(random_case(seed))
+
+
 @pytest.mark.parametrize("sync, mixer", [("preduce", GroupMeanMixer), ("hetpipe", DirectMixer), ("adpsgd", Mixer)])
 def test_virtual_jobs_get_the_mixers_of_real_jobs(sync: str, mixer: type) -> None:
     run = JobRun(Case.of(sync=sync).job).run(LONGEST_S)
