@@ -28,3 +28,4 @@ class Footprint(NamedTuple):
 
 
 NO_FOOTPRINT = Footprint()  # for a pipeline without replicas
+BUCKETS = Footprint(0, 0, 1)  # of all-reduce, whose buckets hold the gradients and are never freed

@@ -18,7 +18,7 @@ from dataclasses import astuple, dataclass, replace
 from functools import cached_property
 
 from pipeline.core.actions import BACKWARD_SHARES, Action, Op
-from pipeline.core.memory_footprint import NO_FOOTPRINT, Footprint
+from pipeline.core.memory_footprint import BUCKETS, NO_FOOTPRINT, Footprint
 from pipeline.models.memory_terms import NO_SCRATCH, BlockMemory, StepScratch, block_memory
 from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.schedules.orders import Schedule
@@ -114,10 +114,11 @@ def estimate_memory(
     steady = replace(spec, batches_per_epoch=None, first=0)
     versions = peak_versions(updates_of(schedule, steady, worker, feed))
     recomputed = recomputed_stages(schedule, steady, worker) if recompute else set()
+    buckets = trained if footprint == BUCKETS else 0
     training = (
         (min(gradients, trained), activations, in_step, trained * footprint.exchange)
         if op is Op.UPDATE
-        else (gradients, activations, 0, trained * footprint.kept)
+        else (max(gradients, buckets), activations, 0, trained * footprint.kept)
         for op, gradients, activations in _candidate_peaks(held, schedule, steady, worker, feed, recomputed)
     )
     gradients, activations, stepping, exchanged = max((*training, (0, 0, 0, trained * footprint.stop)), key=sum)

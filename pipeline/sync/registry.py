@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from pipeline.core.memory_footprint import Footprint
+from pipeline.core.memory_footprint import BUCKETS, Footprint
 from pipeline.core.plugins import is_plugin, read_constant, search_directories
 from pipeline.core.registry import FilteredNames, RegistryEntry
 
@@ -77,7 +77,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         "update, at the speed of the slowest replica",
         elastic=False,
         mixes=False,
-        footprint=Footprint(0, 0, 1),  # the buckets hold the gradients
+        footprint=BUCKETS,
     ),
     "preduce": SynchroniserEntry(
         entry_point="pipeline.sync.factory:partial_reduce",

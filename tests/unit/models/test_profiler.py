@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from pipeline.cluster.cpu_limits import host_memory, threads_per_worker
 from pipeline.cluster.world import join_world
-from pipeline.core.memory_footprint import Footprint
+from pipeline.core.memory_footprint import BUCKETS, Footprint
 from pipeline.errors import UserError
 from pipeline.models import make_model
 from pipeline.models.criterion import BertPretraining, Classification
@@ -401,6 +401,13 @@ def test_sync_point_buffers_and_activations_are_not_counted_together(activations
     block = replace(BLOCK, activation_bytes=activations)
     found = estimate_memory([block], [1], SCHEDULES["gpipe"], PipelineSpec(stages=1), 0, footprint=Footprint(3, 4, 9))
     assert found.communication == copies * found.weights and bool(found.activations) == (copies == 3)
+
+
+@pytest.mark.parametrize("activations", [100_000, 30])
+def test_buckets_count_as_the_gradients_at_every_moment(activations: int) -> None:
+    blocks, spec = [replace(BLOCK, activation_bytes=activations)] * 4, PipelineSpec(stages=1)
+    found = estimate_memory(blocks, [4], SCHEDULES["gpipe"], spec, 0, footprint=BUCKETS)
+    assert found.gradients == found.weights and not found.communication
 
 
 def test_tied_parameter_has_one_optimizer_state_and_buffers_on_both_workers() -> None:
