@@ -25,6 +25,7 @@ from pipeline.api.result import Result
 from pipeline.cluster.world import World
 from pipeline.datasets.user_batches import UserData
 from pipeline.errors import PeerLost, UserError, attempt
+from pipeline.models.modes import all_modules
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.criterion import WeightedMean
 from pipeline.models.replay.released import release
@@ -99,7 +100,7 @@ class LoopRank:
         self._note_parameters()
 
     def _note_parameters(self) -> None:
-        self._parameters = {each: each.requires_grad for each in self._model.parameters()}  # whether each is trained
+        self._parameters = {id(each): (each, each.requires_grad) for each in self._model.parameters()}
         self._optimised = self._count_optimised()
 
     def _count_optimised(self) -> int:
@@ -114,13 +115,15 @@ class LoopRank:
         if self._optimised != self._count_optimised():
             self._optimizer.find_parameters()
         known = self._parameters
-        changed = [
-            (name, each not in known)
-            for name, each in self._model.named_parameters()
-            if each not in known or (each.requires_grad and not known[each])
-        ]
-        for name, is_new in changed:
-            self._check_may_change(name, is_new)
+        changed = {
+            id(each)
+            for module in all_modules(self._model)
+            for each in module._parameters.values()
+            if each is not None and (id(each) not in known or (each.requires_grad and not known[id(each)][1]))
+        }
+        for name, each in self._model.named_parameters() if changed else ():
+            if id(each) in changed:
+                self._check_may_change(name, id(each) not in known)
         if self.trainer.collectives.is_elastic:
             self.generation.announce(Call.OTHER)
         elif self.agree("step", rebuild=bool(changed)):

@@ -7,6 +7,19 @@ from contextlib import contextmanager
 
 from torch import nn
 
+_PLAIN_TRAIN = ("torch.nn.modules.module", "transformers.modeling_utils")  # whose `train` has nothing to do twice
+
+
+def all_modules(model: nn.Module) -> list[nn.Module]:
+    """Return `model.modules()` in another order, several times as fast; for what runs at every step."""
+    found, seen = [model], {id(model), id(None)}
+    for module in found:
+        for child in module._modules.values():
+            if id(child) not in seen:
+                seen.add(id(child))
+                found.append(child)  # type: ignore[arg-type]
+    return found
+
 
 def enter_training_mode(model: nn.Module) -> None:
     """Call `model.train()`. If the model is in that mode already, parts that were set to `eval()` stay so.
@@ -35,7 +48,7 @@ def _is_pretrained(module: nn.Module) -> bool:
 
 def saved_modes(model: nn.Module) -> Callable[[], None]:
     """Return a function that gives every module its present mode again."""
-    modes = [(part, part.training) for part in model.modules()]
+    modes = [(part, part.training) for part in all_modules(model)]
 
     def restore() -> None:
         for part, training in modes:
@@ -50,7 +63,10 @@ def training_mode(model: nn.Module) -> Iterator[None]:
     """Run the body after `enter_training_mode`, and restore all modes afterwards."""
     restore = saved_modes(model)
     try:
-        enter_training_mode(model)
+        if not all(
+            part.training and getattr(part.train, "__module__", "") in _PLAIN_TRAIN for part in all_modules(model)
+        ):
+            enter_training_mode(model)
         yield
     finally:
         restore()

@@ -48,6 +48,13 @@ class StepTimes:
         """Return the time per batch of one partition."""
         return float(self._run(np.array([counts]))[0][0])
 
+    def separates_ties(self, counts: Sequence[int]) -> bool:
+        """Return whether a partition puts a tied parameter on two workers."""
+        ends = np.cumsum([counts], axis=1).T
+        return any(
+            self._workers_of(each.owner, ends) != self._workers_of(each.borrower, ends) for each in self._problem.tied
+        )
+
     def improved(self, counts: Sequence[int], fits: Callable[[Counts], bool] = lambda counts: True) -> Counts:
         """Move one block at a time between any two stages, while that saves time and the result `fits` into memory."""
         best, unit = tuple(counts), np.eye(len(counts), dtype=np.int64)
@@ -97,15 +104,19 @@ class StepTimes:
 
     def _tied_seconds(self, ends: Indices) -> Floats:
         """Return the seconds per batch in which tied gradients travel to their owner, and the new weights back."""
-        index = {block.name: number for number, block in enumerate(self._blocks[0])}
-        workers = np.array([self._spec.worker_of(stage) for stage in range(self._spec.stages)])
         seconds = np.zeros(ends.shape[1])
         for tied in (each for each in self._problem.tied if not each.frozen):
-            owners, borrowers = (workers[(ends <= index[name]).sum(0)] for name in (tied.owner, tied.borrower))
+            owners, borrowers = self._workers_of(tied.owner, ends), self._workers_of(tied.borrower, ends)
             for owner, borrower in {(a, b) for a, b in zip(owners.tolist(), borrowers.tolist(), strict=True) if a != b}:
                 both_ways = 2 * max(self._sent(*hosts, tied.nbytes) for hosts in self._hosts(owner, borrower))
                 seconds += both_ways * ((owners == owner) & (borrowers == borrower))
         return seconds / self._problem.accumulate
+
+    def _workers_of(self, block: str, ends: Indices) -> Indices:
+        """Return the (partition,) workers that hold a block, given the (stage, partition) ends of the stages."""
+        index = next(number for number, each in enumerate(self._blocks[0]) if each.name == block)
+        found: Indices = np.array([self._spec.worker_of(stage) for stage in range(self._spec.stages)])
+        return found[(ends <= index).sum(0)]
 
     def _message_times(self, source: int, to: int) -> Floats:
         """Return the (block,) seconds in which a block's input travels between two workers; only neighbours send."""

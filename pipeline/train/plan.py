@@ -124,6 +124,7 @@ class Task:
     make_writer: Callable[[int], ScalarWriter] | None = None
     on_epoch_end: Callable[[int, Mapping[str, Tensor]], None] | None = None
     optimizer: UserOptimizer | None = None
+    chooses_schedule: bool = False
     evaluation: Evaluation = field(default_factory=Evaluation)
     model_files: Callable[[], Mapping[str, Tensor]] | None = None
     own_batch_size: int | None = None

@@ -45,7 +45,7 @@ def run_threads(settings: Settings, task: Task, world: World, train_rank: TrainR
         for transport in local_transports(
             placement.num_stages,
             pipeline=pipeline,
-            stages_per_worker=settings.num_stages_per_worker,
+            stages_per_worker=2 if task.chooses_schedule else settings.num_stages_per_worker,
             timeout_s=world.timeout_s,
             devices=[each.device for each in worlds if each.pipeline == pipeline],
         )

@@ -69,6 +69,7 @@ class Plan:
         carried: the attributes in which code outside the units keeps values for the next forward.
         assigned: an attribute that code outside the units assigns in every forward -> the last position of that.
         counters: the tensors of units, outside the state dict, that every forward changes.
+        written: the tensors outside the state dict that a forward writes to.
         evaluation_error: why the model cannot be evaluated in stages, or "" if it can; None if that was not tried.
     """
 
@@ -93,7 +94,16 @@ class Plan:
     carried: set[str] = field(default_factory=set)
     assigned: dict[str, int] = field(default_factory=dict)
     counters: set[str] = field(default_factory=set)
+    written: set[str] = field(default_factory=set)
     evaluation_error: str | None = None
+
+    @property
+    def outer_changes(self) -> list[str]:
+        """The state outside the units that a forward changes; the stages of one worker would each do so in turn."""
+        inside = tuple(f"{path}." for path in self.units)
+        return sorted(
+            {*self.carried, *(name for name in (*self.changed, *self.written) if not name.startswith(inside))}
+        )
 
     def assigned_by_stage(self, counts: Sequence[int]) -> dict[str, int]:
         """Return the first stage that makes each of the assignments in `assigned`, given the blocks per stage."""

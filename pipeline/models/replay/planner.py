@@ -74,6 +74,7 @@ def _trace_training(trial: Trial, plan: Plan, trace: Trace) -> list[Tracer]:
     inside = tuple(f"{path}." for path in plan.units)
     state = {home.name for home in homes_of(trial.model)}
     buffers = dict(trial.model.named_buffers())
+    plan.written = {name for name, each in held_tensors(trial.model) if id(each) in trial.probe.written} - state
     counters = [
         name
         for name, tensor in held_tensors(trial.model)

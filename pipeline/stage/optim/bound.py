@@ -46,15 +46,15 @@ class BoundOptimizer:
     ) -> None:
         self.optimizer, self.scheduler, self.lr_factors = optimizer, scheduler, lr_factors
         self._weights, self._parameters = weights, tuple(parameters)
-        self._slot_of = {parameter: slot for slot, parameter in enumerate(parameters)}
+        self._slot_of = {id(parameter): slot for slot, parameter in enumerate(parameters)}  # a tensor's hash is slow
         self._placed: object = None  # the `optimizer.state` whose tensors are on the stage's device
         # The schedule may advance before this worker's first step: after an overflow, or on a slow pipeline.
         vars(optimizer)["_opt_called"] = True
 
     def groups(self) -> dict[int, dict[str, Any]]:
         """Return the group of each slot that is in one."""
-        pairs = ((parameter, group) for group in self.optimizer.param_groups for parameter in group["params"])
-        return {self._slot_of[parameter]: group for parameter, group in pairs if parameter in self._slot_of}
+        pairs = ((id(parameter), group) for group in self.optimizer.param_groups for parameter in group["params"])
+        return {self._slot_of[key]: group for key, group in pairs if key in self._slot_of}
 
     def states(self) -> list[dict[str, Any]]:
         """Return the live state of each slot; that of a parameter in no group is empty."""
@@ -98,9 +98,10 @@ class BoundOptimizer:
         self.states()
         groups, state = self.optimizer.param_groups, self.optimizer.state
         own = [{key: group[key] for key in MEMBER_LISTS if key in group} for group in groups]
-        pairs = [(self._parameters[slot], leaves[slot]) for slot in self.groups()]
+        copies = (slot for slot in self.groups() if self._parameters[slot] is not leaves[slot])
+        pairs = [(self._parameters[slot], leaves[slot]) for slot in copies]
         for group, lists in zip(groups, own, strict=True):
-            slots = [self._slot_of.get(parameter) for parameter in lists["params"]]
+            slots = [self._slot_of.get(id(parameter)) for parameter in lists["params"]]
             group["params"] = [leaves[slot] for slot in slots if slot is not None]
             if "param_names" in lists:
                 named = zip(lists["param_names"], slots, strict=True)
