@@ -113,6 +113,7 @@ def fit(
         def task_of() -> Task:
             task = make_task(model, data, settings, world, **arguments)
             train = with_sampler(task.train, loaded, settings, pipelines=world.num_pipelines)
+            task = replace(task, chooses_schedule="pipeline" not in resolved.given)
             return replace(task, train=train, optimizer=own_optimizer, model_files=files.as_tensors)
 
         result = _fit(model, task_of, settings, world, processing_class=files.processing_class)

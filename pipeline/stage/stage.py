@@ -47,7 +47,7 @@ from pipeline.stage.recompute import ForwardState, recomputed_blocks, recomputed
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.stage.split_backward import backward_inputs
 from pipeline.stage.state_dict import Home, copied, find_homes, model_state, read_homes
-from pipeline.stage.tied_weights import Tie, borrow, run_hooks
+from pipeline.stage.tied_weights import LocalTies, Tie, borrow, run_hooks_of
 from pipeline.stage.weights import Version, Weights, parameter_refs
 from pipeline.transport.protocol import Tensors
 
@@ -122,9 +122,8 @@ class Stage:
         self._borrowers, self._tied_gradients = Counter(lent), Counter[str]()  # by name: expected, and received so far
         self._tied = [self.weights.parameters[self.weights.slot_of[name]] for name in self._borrowers]
         self._tied += [loan.leaf for loan in self.borrowed]
-        self._between_chunks = _shared_slots(chunks, self.weights) - {self.weights.slot_of[n] for n in self._borrowers}
-        self._tied += [self.weights.parameters[slot] for slot in self._between_chunks]
-        self._has_new_gradients = False  # since `complete_gradients`
+        self._local_ties = LocalTies(self.weights, [chunk.modules for chunk in chunks], lent=self._borrowers)
+        self._tied += [self.weights.parameters[slot] for slot in self._local_ties.slots]
         self._recomputes = any(may_recompute(module) for _, module in self.modules)
         self.user_optimizer: BoundOptimizer | None = None
         if isinstance(optimizer, OptimizerBinder):
@@ -195,7 +194,7 @@ class Stage:
         names = self._parameters_of(may_recompute) | self._parameters_of(may_be_sparse)
         names |= {tie.owner_name for tie in self.ties if not tie.frozen}
         slot_of, slots = self.weights.slot_of, self.weights.slots
-        late = self._between_chunks | {slot_of[name] for name in names if name in slot_of}
+        late = self._local_ties.slots | {slot_of[name] for name in names if name in slot_of}
         return frozenset(slots[slot].name for slot in late)
 
     # --- training
@@ -231,7 +230,7 @@ class Stage:
         """
         local = self.chunks[chunk]
         entry = local.in_flight.pop(microbatch)
-        with self._accumulating(entry):
+        with self._accumulating(entry, chunk):
             outputs, given = self._roots(local, microbatch, entry, gradients)
             if outputs:  # otherwise everything upstream is frozen
                 with self._repeating_units(local, entry):
@@ -243,7 +242,7 @@ class Stage:
         """Like `backward`, but leave the weights' gradients to `backward_weights`, as far as they can wait."""
         local = self.chunks[chunk]
         entry = local.in_flight[microbatch]
-        with self._accumulating(entry):
+        with self._accumulating(entry, chunk):
             outputs, given = self._roots(local, microbatch, entry, gradients)
             if outputs:
                 with self._repeating_units(local, entry):
@@ -255,18 +254,19 @@ class Stage:
         """Complete the backward that `backward_inputs` began."""
         entry = self.chunks[chunk].in_flight.pop(microbatch)
         if entry.postponed is not None:
-            with self._accumulating(entry):
+            with self._accumulating(entry, chunk):
                 entry.postponed.accumulate()
         self.weights.release(entry.version)
 
     @contextmanager
-    def _accumulating(self, entry: InFlight) -> Iterator[None]:
+    def _accumulating(self, entry: InFlight, chunk: int) -> Iterator[None]:
         """Let a backward add to the gradients so far, through the weights that the micro-batch's forward used."""
-        with self._weights_of(entry), without_hooks(each for tied in self._tied for each in hook_tables(tied)):
-            self.weights.lend_gradients()
-            yield
-        self.weights.collect_gradients()
-        self._has_new_gradients = True
+        hooks = (each for tied in self._tied for each in hook_tables(tied))
+        with self._local_ties.accumulating(chunk):
+            with self._weights_of(entry), without_hooks(hooks):
+                self.weights.lend_gradients()
+                yield
+            self.weights.collect_gradients()
 
     def _repeating_units(self, local: Chunk, entry: InFlight) -> AbstractContextManager[Any]:
         """Context of a backward, in which torch.utils.checkpoint may rewind the generators and run units again."""
@@ -568,17 +568,11 @@ class Stage:
         self._tied_gradients[name] += 1
         if self._tied_gradients[name] == self._borrowers[name]:
             self._tied_gradients[name] = 0
-            self._run_hooks(slot)
+            run_hooks_of(weights, slot)
 
     def complete_gradients(self) -> None:
-        """After an update's last backward, run the hooks of the parameters that this worker's stages share, once."""
-        for slot in sorted(self._between_chunks) if self._has_new_gradients else ():
-            self._run_hooks(slot)
-        self._has_new_gradients = False
-
-    def _run_hooks(self, slot: int) -> None:
-        if (total := self.weights.gradients[slot]) is not None:
-            self.weights.gradients[slot] = run_hooks(self.weights.parameters[slot], total)
+        """After an update's last backward, complete the gradients of the parameters that its stages share."""
+        self._local_ties.complete()
 
     def value_of(self, name: str) -> Tensor:
         """Return the newest value of a parameter that this stage owns, by its full name."""
@@ -668,13 +662,6 @@ def _decay_groups(weights: Weights, decay_norm_and_bias: bool) -> list[dict[str,
     rest = [index for index, slot in enumerate(weights.slots) if len(slot.shape) > 1]
     groups: list[dict[str, Any]] = [{"slots": rest}, {"slots": flat, "weight_decay": 0.0}]
     return [group for group in groups if group["slots"]] or groups[:1]
-
-
-def _shared_slots(chunks: Sequence[Chunk], weights: Weights) -> set[int]:
-    """Return the slots of the parameters that several chunks use."""
-    used = ({weights.slot_of.get(name) for name, _, _ in parameter_refs(chunk.modules)} for chunk in chunks)
-    users = Counter(slot for slots in used for slot in slots if slot is not None)
-    return {slot for slot, count in users.items() if count > 1}
 
 
 def _leaf(tensor: Tensor) -> Tensor:

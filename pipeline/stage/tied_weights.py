@@ -5,12 +5,15 @@ r"""Tied parameters that several workers use: the owner trains them, and the bor
     borrower   F0 B0 gradient              F1         uses the version that the owner's forward used
 
 The owner is the worker of the first block that uses the parameter. All parameters that one worker shares with another
-are sent in one message, over a *link*. A frozen parameter never changes, so it is not sent.
+are sent in one message, over a *link*. A frozen parameter never changes, so it is not sent. Nor is one that only
+the stages of one worker share, as in the V placement (`LocalTies`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import cast
 
@@ -20,7 +23,9 @@ from torch import Tensor, nn
 from pipeline.models.replay.released import give_value
 from pipeline.models.replay.units import alias
 from pipeline.schedules.pipeline_spec import TieLink
-from pipeline.stage.weights import parameter_refs
+from pipeline.stage.weights import Weights, parameter_refs
+
+MAX_SEPARATE_BYTES = 32 << 20  # of a tied parameter whose gradient each stage of a worker adds up by itself
 
 
 @dataclass(frozen=True)
@@ -83,6 +88,59 @@ def borrow(
         if name in borrowed and private:
             module._parameters[attribute] = loans[borrowed[name]].leaf
     return list(loans.values())
+
+
+class LocalTies:
+    """The trained parameters that several stages of one worker share, and that it lends to no other worker.
+
+    As between workers, their hooks see the whole gradient of an update. Each stage also adds up its part separately,
+    which gives the same bits under any placement, unless the parameter is too large for a second gradient.
+
+    Args:
+        stages: the (prefix, module) pairs of each stage.
+    """
+
+    def __init__(
+        self, weights: Weights, stages: Sequence[Iterable[tuple[str, nn.Module]]], *, lent: Iterable[str]
+    ) -> None:
+        used = [{weights.slot_of.get(name, -1) for name, _, _ in parameter_refs(modules)} for modules in stages]
+        users = Counter(slot for slots in used for slot in slots if slot >= 0)
+        self.slots = {slot for slot, count in users.items() if count > 1} - {weights.slot_of[name] for name in lent}
+        small = {slot for slot in self.slots if weights.parameters[slot].nbytes <= MAX_SEPARATE_BYTES}
+        self._parts: list[dict[int, Tensor | None]] = [dict.fromkeys(slots & small) for slots in used]
+        self._weights, self._is_complete = weights, True
+
+    @contextmanager
+    def accumulating(self, stage: int) -> Iterator[None]:
+        """Context of a backward of the worker's n-th stage."""
+        self._is_complete = False
+        self._swap(self._parts[stage])
+        yield
+        self._swap(self._parts[stage])
+
+    def _swap(self, parts: dict[int, Tensor | None]) -> None:
+        gradients = self._weights.gradients
+        for slot in parts:
+            gradients[slot], parts[slot] = parts[slot], gradients[slot]
+
+    def complete(self) -> None:
+        """Add up the stages' parts and run the hooks; do nothing if there was no backward since the last call."""
+        if self._is_complete:
+            return
+        self._is_complete = True
+        for parts in self._parts:
+            for slot, part in parts.items():
+                parts[slot] = None
+                if part is not None:
+                    self._weights.add_gradient(slot, part)
+        for slot in sorted(self.slots):
+            run_hooks_of(self._weights, slot)
+
+
+def run_hooks_of(weights: Weights, slot: int) -> None:
+    """Pass a tied parameter's whole gradient, if it has one, through the user's hooks."""
+    if (total := weights.gradients[slot]) is not None:
+        weights.gradients[slot] = run_hooks(weights.parameters[slot], total)
 
 
 @torch.no_grad()

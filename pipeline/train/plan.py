@@ -109,6 +109,7 @@ class Task:
         on_epoch_end: called after every epoch, on the stages of the writer pipeline, with the number of epochs done and
             the stage's weights, named as in `Stage.model_state`.
         optimizer: the user's optimiser and scheduler, in place of those that the settings describe.
+        chooses_schedule: whether the settings' schedule is only a default (`schedule_choice.py`).
         model_files: returns the bytes of the configs and the tokenizer by file name, for checkpoints.
         own_batch_size: the samples in the first of a loop's own batches, which --batch-size does not describe.
         needs_single_samples: whether the samples differ in shape, so that a micro-batch can hold only one.

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import pytest
 import torch
 
+from pipeline.stage import tied_weights
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.transport.local import local_transports
 from tests.helpers.pipeline_harness import OPTIMIZERS, Unsplit, assert_equal, run_threads
@@ -30,11 +32,15 @@ def test_a_perceptron_equals_unsplit_training_bit_for_bit(name, workers, microba
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_tied_weight_is_held_once_and_counts_once_in_the_norm(name):
+@pytest.mark.parametrize("is_large", [False, True])
+def test_a_tied_weight_is_held_once_and_counts_once_in_the_norm(name, is_large, monkeypatch):
+    monkeypatch.setattr(tied_weights, "MAX_SEPARATE_BYTES", 0 if is_large else 1 << 20)
     options = StageOptions(max_norm=0.5, recompute=name == "zb-v")
     job = bert_job(4, name, stages_per_worker=2, microbatches=3, batches=2, options=options)
     (first, second), state = trained(job)
     assert_equal(state, Unsplit(job).train(), tolerance=1e-5)
+    apart = run_threads(replace(job, schedule="1f1b", stages_per_worker=1), local_transports(4, timeout_s=60))[1]
+    assert_equal(state, apart, tolerance=1e-6 if is_large else 0)
     assert not (first.stage.ties or first.stage.borrowed or second.stage.borrowed)
     slot_of = first.stage.weights.slot_of
     assert slot_of[TIED] == slot_of["cls.predictions.decoder.weight"] and TIED not in second.stage.weights.slot_of
