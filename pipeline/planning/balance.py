@@ -6,8 +6,9 @@ programming finds the partition whose slowest stage is fastest, among those that
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 
@@ -16,6 +17,7 @@ from pipeline.models.partition import block_rows, milliseconds, stage_ranges
 from pipeline.planning.cost_tables import CostTables, Floats
 from pipeline.planning.dp_partition import balanced_partition
 from pipeline.planning.problem import Assignment, Problem
+from pipeline.planning.step_time import Counts, StepTimes
 
 MAX_LOAD = 0.85  # of a device's memory; the rest is for the runtime, fragmentation and the estimate's error
 
@@ -54,18 +56,31 @@ class LayoutCosts:
         self._tables, self._assignment = CostTables(problem, strategy), assignment
         self._times = self._tables.slowest_times(assignment)
         self._blocks = problem.kinds[0].costs[strategy.microbatches]
+        self._spec = strategy.spec(len(assignment) // strategy.stages_per_worker)
 
-    def balanced(self, loads: Floats | None = None) -> tuple[int, ...]:
+    @cached_property
+    def step_times(self) -> StepTimes:
+        """The times of whole batches, for a schedule that flushes."""
+        return StepTimes(self._tables.problem, self._tables.strategy, self._assignment[: self._spec.workers])
+
+    def balanced(self, loads: Floats | None = None, load: Callable[[Counts], float] = lambda counts: 0.0) -> Counts:
         """Return the blocks per stage that minimise the time of the slowest stage; there must be enough blocks.
+
+        In the V placement, that partition is then improved by the time of a whole batch.
 
         Args:
             loads: (stage, i, j) shares of the devices' memory. No stage then takes more than `MAX_LOAD`, or else more
                 than it must.
+            load: partition -> the share of its fullest device, which the improvement bounds likewise.
         """
-        if loads is None:
-            return counts_of(self._times)
-        least = max(loads[stage, i, j] for stage, (i, j) in enumerate(stage_ranges(counts_of(loads))))
-        return counts_of(np.where(loads <= max(MAX_LOAD, least), self._times, np.inf))
+        times = self._times
+        if loads is not None:
+            least = max(loads[stage, i, j] for stage, (i, j) in enumerate(stage_ranges(counts_of(loads))))
+            times = np.where(loads <= max(MAX_LOAD, least), times, np.inf)
+        if not self._spec.v_shaped:
+            return counts_of(times)
+        limit = max(MAX_LOAD, load(counts := counts_of(times)))
+        return self.step_times.improved(counts, lambda each: load(each) <= limit)
 
     def stages(self, counts: Sequence[int]) -> tuple[StageCost, ...]:
         """Return the cost of each stage of a partition, on the slowest of its devices."""
@@ -90,6 +105,8 @@ class LayoutCosts:
             seconds = each.compute_s, each.update_s, each.averaging_s, each.transfer_s, each.total_s
             rows.append((f"{number}: {each.first} .. {each.last}", str(count), *map(milliseconds, seconds)))
         summary = f"imbalance (slowest stage / mean): {imbalance(stages):.2f}"
+        if self._spec.v_shaped:  # whose stages need not be equal
+            summary = f"predicted time of a batch: {milliseconds(self.step_times.seconds(counts))}"
         return f"{numeric_table(blocks)}\n\n{numeric_table(rows)}\n{summary}"
 
 

@@ -18,6 +18,7 @@ from pipeline.models.partition import choose_partition, given_blocks, needs_prof
 from pipeline.models.profile_file import Profile, profile_of, save_profile
 from pipeline.models.profiler import conditions_of, tied_size
 from pipeline.models.replay.cut import CutModel
+from pipeline.planning.balance import LayoutCosts
 from pipeline.replicas.collectives import Collectives
 from pipeline.schedules.config import stored_microbatches
 from pipeline.settings import Settings
@@ -90,19 +91,38 @@ def balanced_partition(
 
     A resumed run keeps its checkpoint's partition, on which the results of asynchronous schedules depend.
     """
+    _write_missing_profile(settings, task, world, profile)
+    if (kept := resumed_partition(settings, task, world)) is not None:
+        logger.info("the partition is the checkpoint's")
+        return kept
+    costs, counts = balance(settings, memory, profile=profile)
+    logger.info(costs.table(counts))
+    return _converted(counts, profile.model, task)
+
+
+def balance(settings: Settings, memory: MemoryModel, *, profile: ProfileCache) -> tuple[LayoutCosts, tuple[int, ...]]:
+    """Return the costs of the layout, and the best partition of the profile's blocks; they are measured only once."""
+    task, world = memory.task, memory.world
+    _write_missing_profile(settings, task, world, profile)
+    measured = profile.read() or profile.quick
+    if measured is None:
+        measured = profile.quick = _quick_profile(settings, task, world)
+    sizes = Sizes(measured.costs, tied_size(profile.model))
+    costs = layout_costs(settings, world.placement, measured, sizes.tied)
+    if memory.is_ample(settings):
+        return costs, costs.balanced()
+
+    def load(counts: Sequence[int]) -> float:
+        return memory.load(settings, _converted(counts, profile.model, task)) or 0.0
+
+    return costs, costs.balanced(memory.stage_loads(settings, sizes), load)
+
+
+def _write_missing_profile(settings: Settings, task: Task, world: World, profile: ProfileCache) -> None:
     if profile.path is not None and profile.read() is None:
         check_outputs_writable([Output("profile", profile.path, "whole file")], rank=world.rank, host=world.host)
         with startup_phase(MEASURING):
             save_profile(profile.path, profile_of([device_costs(settings, task, world.device, world.host)]))
-    if (kept := _resumed_partition(settings, task, world)) is not None:
-        logger.info("the partition is the checkpoint's")
-        return kept
-    measured = profile.read() or _quick_profile(settings, task, world)
-    sizes = Sizes(measured.costs, tied_size(profile.model))
-    costs = layout_costs(settings, world.placement, measured, sizes.tied)
-    counts = costs.balanced(None if memory.is_ample(settings) else memory.stage_loads(settings, sizes))
-    logger.info(costs.table(counts))
-    return _converted(counts, profile.model, task)
 
 
 def _quick_profile(settings: Settings, task: Task, world: World) -> Profile:
@@ -112,7 +132,7 @@ def _quick_profile(settings: Settings, task: Task, world: World) -> Profile:
         return Profile(conditions, quick_block_costs(settings, task, world.device))
 
 
-def _resumed_partition(settings: Settings, task: Task, world: World) -> tuple[int, ...] | None:
+def resumed_partition(settings: Settings, task: Task, world: World) -> tuple[int, ...] | None:
     """Return the partition of the checkpoint to resume, if it was balanced for as many stages and the same options."""
     directory = settings.resume_directory
     stored = None if directory is None else attempt(lambda: checkpoint_partition(directory))
@@ -130,6 +150,11 @@ def _resumed_partition(settings: Settings, task: Task, world: World) -> tuple[in
 def _check_and_balance(
     settings: Settings, task: Task, collectives: Collectives, *, profile: ProfileCache, memory: MemoryModel
 ) -> tuple[int, ...]:
+    check_before_measuring(settings, task, collectives)
+    return balanced_partition(settings, task, collectives.world, profile=profile, memory=memory)
+
+
+def check_before_measuring(settings: Settings, task: Task, collectives: Collectives) -> None:
     """Raise the errors that do not depend on the partition first, since measuring may take minutes."""
     world = collectives.world
     blocks, stages = len(task.model.blocks), world.num_stages * settings.num_stages_per_worker
@@ -140,4 +165,3 @@ def _check_and_balance(
     check_outputs_writable(outputs, rank=world.rank, host=world.host)
     if settings.checkpoint is not None and settings.resume_directory is None:
         check_empty(Path(settings.checkpoint))
-    return balanced_partition(settings, task, world, profile=profile, memory=memory)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import accumulate
 
+from pipeline.core.log import get_logger
 from pipeline.core.startup import startup_phase
 from pipeline.errors import UserError, attempt
 from pipeline.models.layered import LayeredModel
@@ -11,6 +12,8 @@ from pipeline.models.replay.cut import CutModel
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.train.plan import RunPlan, Task
+
+logger = get_logger(__name__, rank_zero_only=True)
 
 
 def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> None:
@@ -26,6 +29,11 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
         raise UserError(
             f"the forward keeps {min(model.recipe.plan.carried)} for the next forward, which the stages of one worker "
             f"would share under --pipeline {settings.pipeline}; choose a schedule with one stage per worker"
+        )
+    if plan.spec.stages_per_worker > 1 and (changes := model.recipe.plan.outer_changes):
+        logger.warning(
+            f"warning: the forward changes {changes[0]}, and under --pipeline {settings.pipeline} does so once for "
+            "each stage of a worker; if its result depends on that, choose a schedule with one stage per worker"
         )
 
     for name, stage in model.recipe.plan.assigned_by_stage(plan.counts).items():

@@ -54,6 +54,7 @@ from pipeline.train.profiling.memory_check import check_memory, log_memory_estim
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.run_hooks import RunHooks
+from pipeline.train.schedule_choice import with_schedule
 from pipeline.train.stage_check import check_stages
 from pipeline.train.user_optimizer import check_synchroniser
 from pipeline.train.worker import Worker
@@ -139,6 +140,8 @@ def _plan_and_check(settings: Settings, task: Task, collectives: Collectives) ->
     settings = with_microbatches(settings, memory, collectives, {} if resume is None else resume.settings)
     profile = ProfileCache(settings, task, world.device)
     chosen = settings if resume is None else replace(settings, resume=resume.folder)
+    chosen = with_schedule(chosen, memory, collectives, profile=profile)
+    settings = replace(settings, pipeline=chosen.pipeline)
     counts = resolve_partition(chosen, task, collectives, profile=profile, memory=memory)
     settings, model = with_trained_pooling(settings, task.model, resume)
     task = task if model is task.model else replace(task, model=model)
@@ -170,6 +173,7 @@ def dry_run(settings: Settings, task: Task, world: World) -> None:
     chunk_loss_if_short(settings, memory, None)
     settings = with_microbatches(settings, memory, None, {} if isinstance(stored, UserError) else stored)
     profile = ProfileCache(settings, task, world.device)
+    settings = with_schedule(settings, memory, None, profile=profile)
     counts = static_partition(settings, task, world)
     counts = counts or balanced_partition(settings, task, world, profile=profile, memory=memory)
     plan = plan_run(

@@ -31,7 +31,7 @@ def build(name):
     return model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9), rows
 
 
-def train_rank(name, own_loop, directory):
+def train_rank(name, own_loop, pipeline, directory):
     os.chdir(directory)
     model, optimizer, rows = build(name)
     if not own_loop:  # data that is on a GPU already
@@ -42,6 +42,7 @@ def train_rank(name, own_loop, directory):
         "tf32": "off",
         "batch_size": SAMPLES,
         "microbatches": 2,
+        "pipeline": pipeline,
         "argv": [],
     }
     if own_loop:
@@ -60,12 +61,18 @@ def train_rank(name, own_loop, directory):
 
 
 @pytest.mark.parametrize(
-    ("name", "own_loop"),
-    [("gpt2", False), *(pytest.param(*case, marks=thorough) for case in [("t5", False), ("llama", True)])],
+    ("name", "own_loop", "pipeline"),
+    [
+        ("gpt2", False, "1f1b"),
+        pytest.param("gpt2", False, "zb-v", marks=thorough),
+        pytest.param("t5", False, None, marks=thorough),
+        pytest.param("llama", True, None, marks=thorough),
+    ],
 )
-def test_a_cut_model_trains_on_gpus_as_it_does_whole_on_the_cpu(tmp_path, name, own_loop):
+def test_a_cut_model_trains_on_gpus_as_it_does_whole_on_the_cpu(tmp_path, name, own_loop, pipeline):
     assert (
-        simulated_gpu.run_ranks(2, train_rank, name, own_loop, tmp_path, timeout_s=240, preload=PRELOAD) == [True] * 2
+        simulated_gpu.run_ranks(2, train_rank, name, own_loop, pipeline, tmp_path, timeout_s=240, preload=PRELOAD)
+        == [True] * 2
     )
     model, optimizer, rows = build(name)
     for _ in range(STEPS):

@@ -12,6 +12,8 @@ import torch
 from safetensors.torch import load_file
 
 from tests.conftest import ROOT, thorough
+from tests.helpers.faulty_jobs import check_state_transfers, tiny_job
+from tests.helpers.tiny_task import even_cut
 from tests.helpers.v_script import Tied, plain_training, rows
 from tests.integration.test_fit_jobs import heturun, in_empty_directory, ranks  # noqa: F401
 
@@ -37,3 +39,17 @@ def test_fit_chooses_the_v_and_resumes_across_placements_and_a_loop_trains_in_it
     assert ranks()[0]["predicted"] == pytest.approx(expected, abs=1e-4)
     events = map(json.loads, Path("metrics.jsonl").read_text().splitlines())
     assert [each["loss"] for each in events if each["event"] == "validation"] == pytest.approx(losses, abs=1e-4)
+
+
+@thorough
+def test_the_log_moves_on_when_the_first_pipeline_is_lost_and_that_pipeline_rejoins(tmp_path):
+    options = {"pipeline": "zb-v", "partition": even_cut(4), "microbatches": 2, "clip_grad_norm": 1.0, "preduce": True}
+    metrics = tmp_path / "m.jsonl"
+    with tiny_job(tmp_path, stages=2, pipelines=2, epoch_s=120.0, restarts=1, metrics=str(metrics), **options) as job:
+        job.wait_for_updates(5, within_s=90)
+        copies, killed = len(job.entries("took")), job.kill(0)
+        job.wait_for("update", 5, pipeline=1, stage=0, after=killed, within_s=90)
+        windows = metrics.read_text().count("window")
+        job.wait_for_updates(10, after=job.wait_for("joined", 2, pipeline=0, after=killed, within_s=90)[-1].time)
+        job.wait_until(lambda: metrics.read_text().count("window") > windows, what="a later line of the log")
+        assert check_state_transfers(job) >= copies + 2

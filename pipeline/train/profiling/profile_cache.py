@@ -20,12 +20,14 @@ class ProfileCache:
 
     Attributes:
         model: whose blocks the profile has: the task's model, or the same with each level of layers as one block.
+        quick: without --profile, the quick measurement once it has been made.
     """
 
     def __init__(self, settings: Settings, task: Task, device: torch.device) -> None:
         self.path = Path(settings.profile) if settings.profile else None
         self._settings, self._task, self.model, self._device = settings, task, task.model, device
         self._profile: Profile | None = None
+        self.quick: Profile | None = None
 
     def costs(self) -> tuple[BlockCost, ...] | None:
         """Return the cost of every block, or None if the file is missing or has whole levels; raises as `read`."""

@@ -1,0 +1,86 @@
+"""The schedule of `fit` where none is given: a V schedule if that keeps tied weights on one worker, else 1F1B."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from torch import nn
+
+from pipeline.errors import attempt
+from pipeline.models.layered import LayeredModel
+from pipeline.models.profiler import tied_size
+from pipeline.models.replay.cut import CutModel
+from pipeline.planning.balance import MAX_LOAD
+from pipeline.planning.problem import MIN_GAIN
+from pipeline.replicas.collectives import Collectives
+from pipeline.settings import Settings
+from pipeline.stage.rng import GENERATOR_LOCK
+from pipeline.train.partitioning import balance, check_before_measuring, resumed_partition, static_partition
+from pipeline.train.profiling.memory_model import MemoryModel
+from pipeline.train.profiling.profile_cache import ProfileCache
+
+LIBRARIES = ("torch", "transformers", "peft")  # whose modules change no gradient in place, which a split refuses
+
+
+def with_schedule(
+    settings: Settings, memory: MemoryModel, collectives: Collectives | None, *, profile: ProfileCache
+) -> Settings:
+    """Return the settings with the schedule that the leader chooses. All ranks call it; a dry run has no `collectives`.
+
+    A resumed run that can keep its partition keeps its schedule.
+    """
+    names = _candidates(settings, memory)
+    if not names:
+        return settings
+
+    def choose() -> str:
+        for name in (settings.pipeline, *names):
+            if resumed_partition(replace(settings, pipeline=name), memory.task, memory.world) is not None:
+                return name
+        if collectives is not None:
+            check_before_measuring(settings, memory.task, collectives)
+        return _fastest(settings, names, memory, profile)
+
+    if collectives is None:
+        return replace(settings, pipeline=choose())
+    memory.gather(collectives)
+    is_leader = collectives.is_leader and not collectives.joined_late
+    return replace(settings, pipeline=collectives.broadcast_from_zero(attempt(choose) if is_leader else None))
+
+
+def _candidates(settings: Settings, memory: MemoryModel) -> list[str]:
+    """Return the V schedules that can train what 1F1B does here; none for a model without tied weights."""
+    task, workers, model = memory.task, memory.world.num_stages, memory.task.model
+    is_free = task.chooses_schedule and settings.partition is None and settings.stages_per_worker is None
+    if not is_free or not 1 < workers <= len(model.blocks) // 2 or static_partition(settings, task, memory.world):
+        return []
+    with GENERATOR_LOCK:
+        if not tied_size(model) or (isinstance(model, CutModel) and model.recipe.plan.outer_changes):
+            return []
+    return ["1f1b-v", "zb-v"] if not settings.compile and _may_split(model) else ["1f1b-v"]
+
+
+def _may_split(model: LayeredModel) -> bool:
+    def is_plain(module: nn.Module) -> bool:
+        hooks = module._backward_hooks or module._backward_pre_hooks or module._forward_hooks
+        return type(module).__module__.partition(".")[0] in LIBRARIES and not hooks
+
+    return isinstance(model, CutModel) and all(map(is_plain, model.recipe.template.modules()))
+
+
+def _fastest(settings: Settings, names: list[str], memory: MemoryModel, profile: ProfileCache) -> str:
+    """Return the best schedule. The V may be slightly slower than 1F1B, since it saves a copy of the tied weights."""
+    costs, counts = balance(settings, memory, profile=profile)
+    blocks = len(profile.model.blocks)
+    if not costs.step_times.separates_ties(counts) or blocks < 2 * memory.world.num_stages:
+        return settings.pipeline
+    best, limit_s = settings.pipeline, costs.step_times.seconds(counts) * MIN_GAIN
+    for name in names:
+        candidate = replace(settings, pipeline=name)
+        costs, counts = balance(candidate, memory, profile=profile)
+        seconds = costs.step_times.seconds(counts)
+        if seconds <= limit_s and not costs.step_times.separates_ties(counts):
+            is_known = blocks == len(memory.task.model.blocks)
+            if memory.is_ample(candidate) or (is_known and (memory.load(candidate, counts) or 1.0) <= MAX_LOAD):
+                best, limit_s = name, seconds / MIN_GAIN
+    return best
