@@ -49,8 +49,8 @@ def resolve_partition(
     counts = static_partition(settings, task, collectives.world)
     if counts is not None:
         return counts
-    balance = partial(_check_and_balance, settings, task, collectives, profile=profile, memory=memory)
-    return tuple(memory.ask_leader(collectives, balance))
+    choose = partial(_check_and_balance, settings, task, collectives, profile=profile, memory=memory)
+    return tuple(memory.ask_leader(collectives, choose))
 
 
 def static_partition(settings: Settings, task: Task, world: World) -> tuple[int, ...] | None:

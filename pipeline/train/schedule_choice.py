@@ -6,7 +6,6 @@ from dataclasses import replace
 
 from torch import nn
 
-from pipeline.errors import attempt
 from pipeline.models.layered import LayeredModel
 from pipeline.models.profiler import tied_size
 from pipeline.models.replay.cut import CutModel
@@ -41,11 +40,7 @@ def with_schedule(
             check_before_measuring(settings, memory.task, collectives)
         return _fastest(settings, names, memory, profile)
 
-    if collectives is None:
-        return replace(settings, pipeline=choose())
-    memory.gather(collectives)
-    is_leader = collectives.is_leader and not collectives.joined_late
-    return replace(settings, pipeline=collectives.broadcast_from_zero(attempt(choose) if is_leader else None))
+    return replace(settings, pipeline=memory.ask_leader(collectives, choose))
 
 
 def _candidates(settings: Settings, memory: MemoryModel) -> list[str]:
