@@ -23,6 +23,7 @@ from typing_extensions import override
 
 from pipeline.core.config.base import FIT
 from pipeline.core.config.base import TASKS as TASKS
+from pipeline.core.config.evaluation import EvaluationConfig
 from pipeline.core.config.optimizer import LearningRateConfig, OptimizerConfig
 from pipeline.core.config.output import CheckpointConfig, LoggingConfig
 from pipeline.core.config.training import ComputeConfig, DataConfig, PlacementConfig, TrainingConfig
@@ -41,6 +42,7 @@ from pipeline.sync.config import SyncConfig, selecting_option
 class Settings(  # fields, and so the groups of --help, come in the reverse order of the bases
     LoggingConfig,
     CheckpointConfig,
+    EvaluationConfig,
     HeteroConfig,
     SyncConfig,
     LearningRateConfig,
@@ -66,6 +68,12 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
                 f"--amp fp16 with {selecting_option(self.synchroniser)}: replicas would scale their losses "
                 "differently; use bf16"
             )
+        if self.eval_steps is not None and self.validate_every != 1:
+            raise UserError(
+                f"--eval-steps with --validate-every {self.validate_every}: both say when to validate; give one"
+            )
+        if self.load_best_model_at_end and self.checkpoint is None and not self.evaluate:
+            raise UserError("--load-best-model-at-end needs --checkpoint DIR, where the best weights are kept")
         if self.compile and self.emulate is not None:
             raise UserError("--compile with --emulate: emulated stages cannot be compiled; give one")
         if self.compile and self.pipeline in ZERO_BUBBLE:

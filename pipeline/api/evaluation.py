@@ -18,10 +18,11 @@ from pipeline.models.replay.batch import BatchFormat, Loss, default_loss, loss_a
 from pipeline.models.replay.outputs import Labels, stand_in_loss
 from pipeline.models.replay.run import run_trial
 from pipeline.models.replay.trial import Conditions, trial_of
+from pipeline.train.callbacks import checked_callbacks
 from pipeline.train.plan import Evaluation
 
 
-def make_evaluation(compute_metrics: Any, preprocess: Any, label_names: Any) -> Evaluation:
+def make_evaluation(compute_metrics: Any, preprocess: Any, label_names: Any, callbacks: Any = None) -> Evaluation:
     """Return these arguments as an `Evaluation`, or raise `UserError` if one is of the wrong kind."""
     for name, value, expected in (
         ("compute_metrics", compute_metrics, "(EvalPrediction) -> {name: number}"),
@@ -32,7 +33,10 @@ def make_evaluation(compute_metrics: Any, preprocess: Any, label_names: Any) -> 
     if label_names is not None and not isinstance(label_names, list | tuple):
         raise UserError(f"label_names={label_names!r:.60}: expected a list of keys, as in ['labels']")
     return Evaluation(
-        compute_metrics=compute_metrics, preprocess_logits_for_metrics=preprocess, label_names=label_names
+        compute_metrics=compute_metrics,
+        preprocess_logits_for_metrics=preprocess,
+        label_names=label_names,
+        callbacks=checked_callbacks(callbacks),
     )
 
 
@@ -70,21 +74,24 @@ def as_batch(batch: Any, batches: BatchFormat | None) -> Any:
 
 def first_batch(source: BatchSource) -> Any:
     """Return a small batch of a data set."""
-    return source.batch([(0, index) for index in range(min(EXAMPLE_SAMPLES, len(source)))])
+    with suppress(UserError):  # samples that cannot be stacked may run one by one
+        return source.batch([(0, index) for index in range(min(EXAMPLE_SAMPLES, len(source)))])
+    return source.batch([(0, 0)])
 
 
-def for_outputs(data: UserData, batch: Any, label_names: Sequence[str] | None) -> UserData:
-    """Return `data` for evaluating batches like this one, of which none may be replaced for having nothing to count.
-
-    Raises:
-        UserError: `label_names` are not keys of the batches that the model was cut on.
-    """
+def labels_of(data: UserData, label_names: Sequence[str] | None) -> Labels:
+    """Return where the labels are; raises `UserError` if `label_names` are not keys of the example batch."""
     example = data.example
     absent = [name for name in label_names or () if not isinstance(example, Mapping) or name not in example]
     if absent:
         has = f"has {', '.join(map(str, example))}" if isinstance(example, Mapping) else "is not a dict"
         raise UserError(f"label_names= has {absent[0]!r}, but a batch {has}; give keys of the batch, or leave it out")
-    return replace(data, countable=(), count=None if Labels(example, label_names).are_missing(batch) else data.count)
+    return Labels(example, label_names)
+
+
+def for_outputs(data: UserData, batch: Any, label_names: Sequence[str] | None) -> UserData:
+    """Return `data` for evaluating batches like this one, of which none may be replaced for having nothing to count."""
+    return replace(data, countable=(), count=None if labels_of(data, label_names).are_missing(batch) else data.count)
 
 
 def output_split(data: UserData, source: BatchSource, label_names: Sequence[str] | None) -> Split:
@@ -98,6 +105,14 @@ def output_split(data: UserData, source: BatchSource, label_names: Sequence[str]
     batch = first_batch(source)
     data.batches.flatten(batch)
     return for_outputs(data, batch, label_names).split(source)
+
+
+def validation_split(data: UserData, source: BatchSource, given: Evaluation, *, called: str, remedy: str) -> Split:
+    """Return the split of a validation set; if it has no labels, raise `UserError` with these words."""
+    labels, has_metrics = labels_of(data, given.label_names), given.compute_metrics is not None
+    if labels.names and (has_metrics or data.count is not None) and labels.are_missing(first_batch(source)):
+        raise UserError(f"{called} has no {' and '.join(labels.names)}; {remedy}")
+    return output_split(data, source, given.label_names) if has_metrics else data.split(source)
 
 
 def loss_without_labels(model: nn.Module, loss: Loss | None, batch: Any, conditions: Conditions) -> Loss | None:

@@ -16,6 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from typing_extensions import override
 
 from pipeline.api.cut import is_on_meta
+from pipeline.api.evaluation import make_evaluation
 from pipeline.api.final_weights import Weights, collect_weights, put_weights, stage_weights
 from pipeline.api.generation import Generation
 from pipeline.api.initial_weights import share_initial_weights
@@ -30,7 +31,7 @@ from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.datasets.collate import Collate
 from pipeline.datasets.counting import Count
-from pipeline.datasets.user_sampler import unwrap_loader
+from pipeline.datasets.user_sampler import Loaded, unwrap_loader
 from pipeline.errors import UserError
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.layered import LayeredModel
@@ -57,11 +58,16 @@ def fit(
     data: Any = None,
     *,
     val: Any = None,
+    test: Any = None,
     loss: Loss | None = None,
     count: Count | None = None,
     collate: Collate | None = None,
     sampler: Iterable[int] | None = None,
     processing_class: Any = None,
+    compute_metrics: Callable[[Any], Any] | None = None,
+    preprocess_logits_for_metrics: Callable[[Any, Any], Any] | None = None,
+    label_names: Sequence[str] | None = None,
+    callbacks: Sequence[Any] | None = None,
     optimizer: Optimizer | str | None = None,
     scheduler: LRScheduler | None = None,
     init: str | os.PathLike[str] | None = None,
@@ -76,8 +82,12 @@ def fit(
     own stage, and the others are on the meta device; `Result.export` writes all of them.
 
     Args:
-        data, val: map-style or iterable data sets of dicts or tuples, for training and validation. A DataLoader
-            brings its sampler, collate function, batch size per pipeline and workers.
+        data, val, test: map-style or iterable data sets of dicts or tuples, or DataLoaders, to train on, to validate
+            on, and to predict with the final weights. `val` may be a dict of named sets; `test` needs no labels.
+        compute_metrics: `EvalPrediction` of a whole data set -> {name: number}.
+        preprocess_logits_for_metrics: (logits, labels) of a micro-batch -> what is kept of the logits.
+        label_names: the keys of the labels in a batch; by default those that contain "label".
+        callbacks: objects with some of `on_train_begin`, `on_log`, `on_evaluate`, `on_save` and `on_train_end`.
         loss: (model, batch) -> a scalar mean, or (that, {name: mean}). By default `model(**batch).loss` for a dict,
             and the cross-entropy for (input, label). For hand-written blocks, a `Criterion`.
         count: batch -> the number of items that its loss is a mean of.
@@ -98,9 +108,26 @@ def fit(
             also on a rank without the trained weights, because an elastic job has finished while it was lost.
     """
     report_uncaught_errors()
+    of_task = {"val": val, "test": test, "loss": loss, "count": count, "example": example, "check": check}
+    of_task["evaluation"] = make_evaluation(compute_metrics, preprocess_logits_for_metrics, label_names, callbacks)
+    loaded, options = unwrap_loader(data, sampler), {**options, "init": init}
+    return _join_and_fit(model, loaded, collate, processing_class, optimizer, scheduler, of_task, options, argv)
+
+
+def _join_and_fit(
+    model: nn.Module | LayeredModel,
+    loaded: Loaded,
+    collate: Collate | None,
+    processing_class: Any,
+    optimizer: Optimizer | str | None,
+    scheduler: LRScheduler | None,
+    of_task: dict[str, Any],
+    options: dict[str, Any],
+    argv: Sequence[str] | None,
+) -> Result:
+    """Do what `fit` says; `of_task` are the arguments that only `make_task` needs."""
     named = optimizer if isinstance(optimizer, str) else None
-    loaded = unwrap_loader(data, sampler)
-    resolved = resolve_options({**options, "optimizer": named, "init": init}, argv, of_loader=loaded.options)
+    resolved = resolve_options({**options, "optimizer": named}, argv, of_loader=loaded.options)
     data, collate, files = loaded.data, loaded.collate or collate, ModelFiles(_module_of(model), processing_class)
     files.note_collator(collate)
     own_optimizer = _user_optimizer(model, None if isinstance(optimizer, str) else optimizer, scheduler, resolved)
@@ -108,10 +135,9 @@ def fit(
     with logging_rank(world.rank):
         check_start(model, settings, world)
         logger.info(describe_batch(model, settings, world))
-        arguments = {"val": val, "loss": loss, "count": count, "collate": collate, "example": example, "check": check}
 
         def task_of() -> Task:
-            task = make_task(model, data, settings, world, **arguments)
+            task = make_task(model, data, settings, world, collate=collate, **of_task)
             train = with_sampler(task.train, loaded, settings, pipelines=world.num_pipelines)
             task = replace(task, chooses_schedule="pipeline" not in resolved.given)
             return replace(task, train=train, optimizer=own_optimizer, model_files=files.as_tensors)
@@ -218,11 +244,23 @@ def _run(
         steps=hooks.steps,
         val_losses=hooks.val_losses,
         settings=replace(settings, microbatches=hooks.microbatches or settings.microbatches),
+        **hooks.evaluated,
         _weights=hooks.all,
         _model=model,
         _generation=hooks.generation,
         _processing_class=processing_class,
     )
+
+
+def _evaluated(trainer: Trainer) -> dict[str, Any]:
+    monitor, best = trainer.monitor, trainer.monitor.best_checkpoint()
+    return {
+        "metrics": monitor.metrics | trainer.test_output.metrics,
+        "predictions": trainer.test_output.predictions,
+        "best_metric": monitor.best.value,
+        "best_global_step": monitor.best.step,
+        "best_model_checkpoint": None if best is None else best[0],
+    }
 
 
 class _FitHooks(RunHooks):
@@ -245,6 +283,7 @@ class _FitHooks(RunHooks):
         self.all: Weights | None = None
         self.microbatches: int | None = None
         self.steps, self.val_losses = 0, tuple[float, ...]()
+        self.evaluated: dict[str, Any] = {}  # the fields of `Result` that follow from metrics
 
     @override
     def before_build(self, collectives: Collectives) -> None:
@@ -279,6 +318,8 @@ class _FitHooks(RunHooks):
         self.steps = trainer.step_schedule.updates_after(trainer.batches)
         validations = trainer.collectives.from_last_stage(trainer.log.curves()["validations"])
         self.val_losses = tuple(float(value) for _, value in validations)
+        if trainer.world.is_last_stage or not self._one_process:  # of threads, only these have the predictions
+            self.evaluated = _evaluated(trainer)
         if not self._one_process:
             live = stage_weights(trainer.stage, copy=False)
             self.all = collect_weights(trainer, live, on_disk=self._on_meta, model=self.module)

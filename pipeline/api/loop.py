@@ -26,6 +26,7 @@ from pipeline.api.evaluation import (
     make_evaluation,
     named_sets,
     output_split,
+    validation_split,
 )
 from pipeline.api.final_weights import copy_weights
 from pipeline.api.fit import check_start, describe_batch
@@ -42,6 +43,7 @@ from pipeline.api.sampling import share_pass, stored_order, with_sampler
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, logging_rank
+from pipeline.datasets.base import Split
 from pipeline.datasets.collate import Collate, Collator
 from pipeline.datasets.counting import Count
 from pipeline.datasets.seeding import TRAIN, VALIDATION
@@ -158,6 +160,8 @@ class Pipeline:
         **options: Any,
     ) -> None:
         report_uncaught_errors()
+        for name in sorted(options.keys() & {"callbacks", "test", "val"}):
+            raise UserError(f"{name}= is an argument of heturun.fit; in your loop, call pipe.evaluate or pipe.predict")
         self._resolve = partial(resolve_options, {**options, "init": init}, argv)
         resolved = self._resolve()
         check_no_optimizer_options(resolved.given)
@@ -425,7 +429,9 @@ class Pipeline:
             else:
                 data, parts = replace(data, count=None), [(batch, 1)]
             inputs, weights = zip(*data.weigh(parts), strict=True)
-            recorder = make_recorder(rank.trainer.task, ignored=ignore_keys, function=function, keeps=outputs)
+            recorder = make_recorder(
+                rank.trainer.task, device=self._world.device, ignored=ignore_keys, function=function, keeps=outputs
+            )
             loss, logits, labels = rank.trainer.forward(inputs, weights, recorder)
             return BatchOutput(None if self._predicts_only else loss, logits, labels)
 
@@ -566,16 +572,21 @@ class Pipeline:
             self._start(self._prepare(data, collate))
         rank = self._between_passes(action)
         rank.agree(f"{action} with new data")
-        if action == "predict" or (action == "evaluate" and self._evaluation.compute_metrics is not None):
-            found = LoopData(data, collate, source, output_split(rank.data, source, self._evaluation.label_names))
-        else:
-            found = LoopData(data, collate, source, rank.data.split(source))
+        found = LoopData(data, collate, source, self._split_of(source, action))
         field = "train" if split == TRAIN else "val"
         check_same_data(replace(rank.trainer.task, **{field: found.split}), rank.trainer.collectives)  # type: ignore[arg-type]
         if split == TRAIN:
             self._checkpoints.note_data(rank.trainer, found.split)
         self._data[key] = found
         return found
+
+    def _split_of(self, source: BatchSource, action: str) -> Split:
+        data, given = self._rank.data, self._evaluation
+        if action == "evaluate":
+            return validation_split(
+                data, source, given, called="the data set of pipe.evaluate", remedy="call pipe.predict"
+            )
+        return output_split(data, source, given.label_names) if action == "predict" else data.split(source)
 
     def _prepare(self, data: Any, collate: Collate | None) -> UserData:
         return prepare_data(

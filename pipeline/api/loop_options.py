@@ -10,10 +10,13 @@ from pipeline.schedules.orders import schedule_of
 
 SYNCHRONISERS = ("allreduce", "preduce", "local_sgd", "adpsgd")
 _LOGS = "log what pipe.step returns"
+_COMPARES = "compare pipe.metrics after pipe.evaluate"
 REMEDIES = {  # field of Settings -> what to do in its place
     **dict.fromkeys(("checkpoint", "checkpoint_every", "checkpoint_errors", "grace"), "call pipe.save(directory)"),
-    **dict.fromkeys(("evaluate", "validate_every"), "call pipe.evaluate(data)"),
-    **dict.fromkeys(("metrics", "runs", "name", "out", "disp_batches", "nan", "consensus_every"), _LOGS),
+    **dict.fromkeys(("evaluate", "validate_every", "eval_steps"), "call pipe.evaluate(data)"),
+    **dict.fromkeys(("metric_for_best_model", "greater_is_better", "load_best_model_at_end"), _COMPARES),
+    **dict.fromkeys(("early_stopping_patience", "early_stopping_threshold"), _COMPARES),
+    **dict.fromkeys(("metrics", "report_to", "runs", "name", "out", "disp_batches", "nan", "consensus_every"), _LOGS),
     **dict.fromkeys(("partition_data", "team"), "leave it out"),
     "resume": "call pipe.load(directory)",
     "export": "call pipe.export(path)",

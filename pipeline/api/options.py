@@ -113,6 +113,10 @@ def _as_words(name: str, value: Any) -> list[str]:
     value = _plain(value)
     if name == "warmup_steps" and isinstance(value, float) and 0 < value < 1:  # as TrainingArguments reads it
         return _as_words("warmup_ratio", value)
+    if flag.metavar == "BOOL" and isinstance(value, bool):
+        value = str(value)
+    if name == "report_to" and value in ([], ()):
+        value = None
     takes_no_value = flag.convert is None or flag.const is not None
     if value is False and flag.const == "on":
         value = "off"
@@ -133,6 +137,8 @@ def _accepted(flag: Flag, *, takes_list: bool) -> tuple[tuple[type, ...], str]:
     """Return the types of an option's values, and their description. A string is read as on the command line."""
     if flag.convert is None:
         return (), "True or False"
+    if flag.metavar in ("BOOL", "NAME,NAME"):
+        return (str,), "True or False" if flag.metavar == "BOOL" else "a name or a list of names"
     if takes_list:
         return (str, Number), "a number or a list of numbers"
     if flag.metavar in ("FILE", "DIR"):

@@ -32,11 +32,20 @@ class Result:
     Attributes:
         steps: the number of optimiser steps of the run, including those before a resume.
         val_losses: the loss of every validation.
+        metrics: those of the last validation, or of the best one if its weights were loaded, under their `eval_` names;
+            and those of `test`, if it has labels, under their `test_` names.
+        predictions: the model's outputs for `test`, as in `EvalPrediction`.
+        best_metric, best_global_step, best_model_checkpoint: of the best validation; the checkpoint if it was kept.
         settings: all options of the run.
     """
 
     steps: int = 0
     val_losses: tuple[float, ...] = ()
+    metrics: dict[str, Any] = field(default_factory=dict)
+    predictions: Any = field(default=None, repr=False)
+    best_metric: float | None = None
+    best_global_step: int | None = None
+    best_model_checkpoint: str | None = None
     settings: Settings = field(repr=False)
     _weights: Mapping[str, Any] | None = field(default=None, repr=False)
     _model: nn.Module | LayeredModel = field(repr=False)

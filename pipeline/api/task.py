@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from torch import nn
 
 from pipeline.api.cut import cut_for_run, trial_conditions
+from pipeline.api.evaluation import named_sets, output_split, validation_split
 from pipeline.cluster.world import World
 from pipeline.datasets.base import Split
 from pipeline.datasets.collate import Collate
 from pipeline.datasets.counting import Count
 from pipeline.datasets.seeding import TRAIN, VALIDATION
-from pipeline.datasets.user_batches import prepare_data
+from pipeline.datasets.user_batches import UserData, prepare_data
 from pipeline.datasets.user_dataset import PairComponent, PairReader
 from pipeline.datasets.user_sampler import held_out_samples, unwrap_loader
 from pipeline.errors import UserError
@@ -24,7 +27,7 @@ from pipeline.models.replay.batch import default_loss
 from pipeline.models.replay.criterion import WeightedMean
 from pipeline.models.replay.cut import CutModel
 from pipeline.settings import Settings
-from pipeline.train.plan import Task
+from pipeline.train.plan import Evaluation, Task
 
 
 def make_task(
@@ -34,6 +37,8 @@ def make_task(
     world: World,
     *,
     val: Any = None,
+    test: Any = None,
+    evaluation: Evaluation | None = None,
     loss: Any = None,
     count: Count | None = None,
     collate: Collate | None = None,
@@ -47,12 +52,13 @@ def make_task(
     """
     if not isinstance(model, nn.Module | LayeredModel):
         raise UserError(f"the model is a {type(model).__name__}; expected a torch.nn.Module or a LayeredModel")
+    sets, evaluation = named_sets(val, data), evaluation or Evaluation()
     if isinstance(model, LayeredModel) and not isinstance(model, CutModel):
         if count is not None or collate is not None or example is not None:
             raise UserError(
                 "count=, collate= and example= need an nn.Module; hand-written blocks take (input, label) samples"
             )
-        return _task_of_blocks(model, data, val, loss, settings.seed)
+        return _task_of_blocks(model, data, sets, test, evaluation, loss, settings.seed)
     if isinstance(model, CutModel):
         if example is not None or (loss is not None and loss is not model.recipe.loss):
             given = "loss=" if example is None else "example="
@@ -62,7 +68,7 @@ def make_task(
     prepared = prepare_data(
         module,
         data,
-        val=val,
+        held_out={**{_called(name): each for name, each in sets.items()}, "test": test},
         loss=loss,
         count=count,
         collate=collate,
@@ -71,31 +77,50 @@ def make_task(
         example=model.recipe.batches if isinstance(model, CutModel) else example,
         conditions=trial_conditions(settings, world),
     )
+    held_out = _held_out(prepared, sets, evaluation)
     if isinstance(model, CutModel):
         recipe, blocks = model.recipe, replace(model, sample=prepared.batches.sample)
         recipe.in_place, recipe.checks = not world.identity.threads, recipe.checks and check
         recipe.conditions = replace(trial_conditions(settings, world), keeps=recipe.conditions.keeps)
     else:
-        evaluates = val is not None and (settings.validate_every > 0 or settings.evaluate)
+        evaluates = test is not None or (val is not None and (settings.validate_every > 0 or settings.evaluate))
         blocks = cut_for_run(model, prepared.batches, settings, world, loss=loss, evaluates=evaluates, check=check)
-    splits, criterion = prepared.splits(), WeightedMean(blocks.recipe.plan.metrics, uneven=prepared.uneven)
-    return Task(
-        model=blocks,
-        criterion=criterion,
-        train=splits.train,
-        val=splits.val,
-        needs_single_samples=prepared.needs_single_samples,
-    )
+    criterion = WeightedMean(blocks.recipe.plan.metrics, uneven=prepared.uneven)
+    task = Task(model=blocks, criterion=criterion, train=prepared.split(prepared.train), val=None)
+    return _with_evaluation(replace(task, needs_single_samples=prepared.needs_single_samples), evaluation, *held_out)
 
 
-def _task_of_blocks(model: LayeredModel, data: Any, val: Any, loss: Any, seed: int) -> Task:
+def _called(name: str) -> str:
+    return f"val[{name!r}]" if name else "val"
+
+
+def _held_out(data: UserData, names: Iterable[str], given: Evaluation) -> tuple[dict[str, Split], Split | None]:
+    """Return the splits of the validation sets and of the test set."""
+    split = partial(validation_split, data, given=given, remedy="give data without labels as test=")
+    splits = {name: split(data.held_out[_called(name)], called=_called(name)) for name in names}
+    test = data.held_out.get("test")
+    return splits, None if test is None else output_split(data, test, given.label_names)
+
+
+def _with_evaluation(task: Task, given: Evaluation, splits: dict[str, Split], test: Split | None) -> Task:
+    if not splits and test is None and given.compute_metrics is not None:
+        raise UserError("compute_metrics= was given, but no data to compute them on; give val= or test=")
+    evaluation = replace(given, named={} if "" in splits else splits, test=test)
+    return replace(task, val=next(iter(splits.values()), None), evaluation=evaluation)
+
+
+def _task_of_blocks(
+    model: LayeredModel, data: Any, sets: Mapping[str, Any], test: Any, given: Evaluation, loss: Any, seed: int
+) -> Task:
     if loss is not None and not hasattr(loss, "count"):
         raise UserError(
             "loss= of hand-written blocks must be a Criterion, since no stage has the whole model; for a function "
             "(model, batch) -> loss, give an nn.Module"
         )
-    train, held_out = _pairs(data, seed, TRAIN), None if val is None else _pairs(val, seed, VALIDATION)
-    return Task(model=model, criterion=loss or Classification(ignore_index=IGNORE_INDEX), train=train, val=held_out)
+    train = _pairs(data, seed, TRAIN)
+    task = Task(model=model, criterion=loss or Classification(ignore_index=IGNORE_INDEX), train=train, val=None)
+    splits = {name: _pairs(each, seed, VALIDATION) for name, each in sets.items()}
+    return _with_evaluation(task, given, splits, None if test is None else _pairs(test, seed, VALIDATION))
 
 
 def _pairs(data: Any, seed: int, split: int) -> Split:

@@ -40,7 +40,8 @@ class Writer(NamedTuple):
     """The identity of a writer: its job, pipeline and generation, and the run, which spans the jobs that resume it.
 
     `generations` are the newest known generations of all pipelines; older ones no longer write. `keep_every` makes it
-    spare every Nth checkpoint of a directory from rotation; 0 for none.
+    spare every Nth checkpoint of a directory from rotation; 0 for none. Of the steps in `best`, it spares the first
+    that has a checkpoint.
     """
 
     job: str
@@ -49,6 +50,7 @@ class Writer(NamedTuple):
     generation: int = 0
     generations: Mapping[int, int] = MappingProxyType({})
     keep_every: int = 0
+    best: tuple[int, ...] = ()
 
     @property
     def mark(self) -> str:
@@ -126,6 +128,11 @@ def checkpoints(directory: Path) -> list[Path]:
         if match and (path / VALUES_FILE).is_file():
             found.append((head_of(path).number, int(match[1]), int(match[2] or 1), path))
     return [path for *_, path in sorted(found)]
+
+
+def find_step(directory: Path, step: int) -> Path | None:
+    """Return the checkpoint of this step that was written last, or None."""
+    return next((path for path in reversed(checkpoints(directory)) if head_of(path).step == step), None)
 
 
 def newest_first(directory: Path) -> list[Path]:
@@ -233,8 +240,9 @@ def _write_pointer(directory: Path, name: str, writer: Writer) -> None:
 
 def _rotate(directory: Path, writer: Writer, *, keep: int, but: str) -> None:
     same_run = [path for path in checkpoints(directory) if run_of(path) == writer.run]
+    best = next(filter(None, (find_step(directory, step) for step in writer.best)), None)
     for old in same_run[:-keep]:
-        if old.name != but and not _is_spared(old):
+        if old.name != but and old != best and not _is_spared(old):
             unfinished = directory / _unfinished_name(old.name, writer)
             os.rename(old, unfinished)  # so that nobody reads half a checkpoint
             shutil.rmtree(unfinished, ignore_errors=True)

@@ -130,6 +130,7 @@ class CheckpointStore:
         check_may_write: Callable[[], object],
         background: bool = False,
         finite: Collection[str] | None = None,
+        best: tuple[int, ...] = (),
     ) -> Path | None:
         """Write a checkpoint and return its path, or warn and return None. Called by all stages of one pipeline.
 
@@ -150,7 +151,7 @@ class CheckpointStore:
             values=values,
             keep=self._settings.keep,
             group=group,
-            writer=lambda: self.writer()._replace(keep_every=self._settings.keep_every),
+            writer=lambda: self.writer()._replace(keep_every=self._settings.keep_every, best=best),
             ask=check_may_write,
             finite=[name for name in tensors if name.startswith("model.")] if finite is None else finite,
         )

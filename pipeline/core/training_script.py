@@ -21,7 +21,10 @@ from pipeline.errors import UserError
 TASK_OF_PARSER = {"parse_resnet": "resnet", "parse_bert": "bert"}
 API_CALLS = frozenset({"heturun.fit", "heturun.Pipeline"})
 TRAINERS = frozenset({"heturun.Trainer", "heturun.Seq2SeqTrainer", "heturun.adapt_trainer"})
-NOT_OPTIONS = ("model", "data", "val", "loss", "count", "collate", "scheduler", "argv")  # keywords of those calls
+NOT_OPTIONS = (  # keywords of those calls that are no flags, or that only act on a run's metrics
+    *("model", "data", "val", "test", "loss", "count", "collate", "scheduler", "argv", "label_names", "callbacks"),
+    *("report_to", "metric_for_best_model", "load_best_model_at_end", "early_stopping_threshold"),
+)
 MAX_SOURCE_BYTES = 1_000_000  # larger files on a command line are data
 
 

@@ -20,6 +20,7 @@ A segment is the stretch between two sync points. Dispatched batches have global
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
@@ -42,6 +43,9 @@ class StepSchedule:
     Attributes:
         max_updates: ends the run early.
         validate_every: epochs between validations; 0 for none.
+        validate_steps: updates between validations, in place of epochs; below 1, a fraction of the run.
+        pause_every: batches of an epoch between sync points that only let callbacks act, as its end does; 0 for none.
+        cuts_on_request: in place of such pauses, a callback may end a segment early.
         checkpoint_every: updates between checkpoints, in addition to one per epoch; None if none are written.
         syncs_at_epoch_end: replicas synchronise after every epoch, which makes its end a sync point.
         start, made: the first batch of a resumed run, and the number of updates before it.
@@ -52,6 +56,9 @@ class StepSchedule:
     accumulate: int = 1
     max_updates: int | None = None
     validate_every: int = 1
+    validate_steps: float | None = None
+    pause_every: int = 0
+    cuts_on_request: bool = False
     checkpoint_every: int | None = None
     syncs_at_epoch_end: bool = False
     start: int = 0
@@ -74,6 +81,12 @@ class StepSchedule:
     @cached_property
     def total_batches(self) -> int:
         return self.batch_after(self.total_updates)
+
+    @cached_property
+    def _validation_interval(self) -> int:
+        """The updates between two validations; 0 if they follow epochs."""
+        steps = self.validate_steps or 0
+        return int(steps) if steps >= 1 else math.ceil(round(steps * self.total_updates, 6))
 
     def batch_after(self, updates: int) -> int:
         """Return the first batch after `updates` updates."""
@@ -111,6 +124,8 @@ class StepSchedule:
         """Whether a periodic validation follows after `batches` batches."""
         if not self.validate_every:
             return False
+        if self._validation_interval:
+            return self._ends_interval(batches, self._validation_interval)
         return self.ends_epoch(batches) and (batches // self.batches_per_epoch) % self.validate_every == 0
 
     def checkpoints(self, batches: int) -> bool:
@@ -119,20 +134,29 @@ class StepSchedule:
             return False
         if self.ends_epoch(batches) or batches == self.total_batches:
             return True
+        return self.checkpoint_every > 0 and self._ends_interval(batches, self.checkpoint_every)
+
+    def _ends_interval(self, batches: int, every: int) -> bool:
         updates = self.updates_after(batches)
-        return (
-            self.checkpoint_every > 0 and updates % self.checkpoint_every == 0 and self.batch_after(updates) == batches
-        )
+        return updates > 0 and updates % every == 0 and self.batch_after(updates) == batches
+
+    def _next_pause(self, batches: int) -> int:
+        """Return the number of updates at the first pause after `batches`."""
+        within = batches % self.batches_per_epoch
+        ahead = min(self.pause_every - within % self.pause_every, self.batches_per_epoch - within)
+        return self.updates_after(batches + ahead)
 
     def next_sync_point(self, batches: int) -> int:
         """Return the first batch count after `batches` at which the pipeline must be drained."""
         updates, shift, total = self.updates_after(batches), self.shift, self.total_updates
+        pause = self._next_pause(batches) if self.pause_every else total
+        intervals = [every for every in (self.checkpoint_every, self._validation_interval) if every]
         while updates < total:
             end_of_epoch = ((updates - shift) // self.updates_per_epoch + 1) * self.updates_per_epoch + shift
-            every = self.checkpoint_every or total
-            updates = min(total, end_of_epoch, (updates // every + 1) * every)
+            updates = min(total, pause, end_of_epoch, *((updates // every + 1) * every for every in intervals))
             stop = self.batch_after(updates)
-            if self.validates(stop) or self.checkpoints(stop) or (self.syncs_at_epoch_end and self.ends_epoch(stop)):
+            syncs = updates == pause or (self.syncs_at_epoch_end and self.ends_epoch(stop))
+            if syncs or self.validates(stop) or self.checkpoints(stop):
                 return stop
         return self.total_batches
 

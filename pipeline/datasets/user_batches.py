@@ -24,7 +24,7 @@ from pipeline.core.log import get_logger
 from pipeline.core.stateless_rng import draw
 from pipeline.data.loader import Batch, Key
 from pipeline.data.read_retry import read_sample
-from pipeline.datasets.base import Split, Splits, epoch_and_index
+from pipeline.datasets.base import Split, epoch_and_index
 from pipeline.datasets.collate import Collate, Collator
 from pipeline.datasets.counting import Count, checked_count, choose_count
 from pipeline.datasets.seeding import TRAIN, VALIDATION, generator_lock, seeded_for_sample
@@ -70,10 +70,7 @@ class BatchSource:
 
     def like(self, data: Any, name: str) -> BatchSource:
         """Return a source of other data to evaluate, collated in the same way; errors call them `name`."""
-        source = BatchSource(_as_dataset(data, name), self._collator, seed=self._seed, split=VALIDATION)
-        if not len(source):
-            raise UserError(f"{name} has no samples; give a data set that has some")
-        return source
+        return BatchSource(_as_dataset(data, name), self._collator, seed=self._seed, split=VALIDATION)
 
     def in_tuples(self) -> BatchSource:
         """Return this source with each batch as the only item of a tuple."""
@@ -155,7 +152,7 @@ class UserData:
     """
 
     train: BatchSource
-    val: BatchSource | None
+    held_out: dict[str, BatchSource]
     batches: BatchFormat
     count: Count | None
     countable: Batch | None = None
@@ -190,12 +187,8 @@ class UserData:
             weighed.append((flat if count or not self.countable else tuple(map(torch.clone, self.countable)), weights))
         return weighed
 
-    def splits(self) -> Splits:
-        """Return the splits of a `Task` whose model was cut on `batches`, and whose criterion is `WeightedMean`."""
-        return Splits(self.split(self.train), None if self.val is None else self.split(self.val))
-
     def split(self, source: BatchSource) -> Split:
-        """Return the split that reads `source`.
+        """Return the split that reads `source`, for a `Task` that was cut on `batches` and has a `WeightedMean`.
 
         Raises:
             UserError: the count of a batch is not repeatable.
@@ -215,7 +208,7 @@ def prepare_data(
     model: nn.Module,
     data: Any,
     *,
-    val: Any = None,
+    held_out: Mapping[str, Any] | None = None,
     loss: Loss | None = None,
     count: Count | None = None,
     collate: Collate | None = None,
@@ -227,6 +220,7 @@ def prepare_data(
     """Return the example batch and the readers of a user's data; the arguments are those of `heturun.fit`.
 
     Args:
+        held_out: the data sets to evaluate, by what errors call them; None stands for no data set.
         microbatch_size: the most samples in a micro-batch. Single samples need not have one shape.
         example: a batch in place of that of the first samples, or the `BatchFormat` of a model that is cut already.
         conditions: of the trial forward that shows which labels the model counts.
@@ -236,14 +230,14 @@ def prepare_data(
     """
     collator = Collator(collate, model if loss is None else None)
     train = BatchSource(data, collator, seed=seed)
-    held_out = None if val is None else BatchSource(val, collator, seed=seed, split=VALIDATION)
-    for name, source in (("data", train), ("val", held_out)):
-        if source is not None and not len(source):
+    others = {name: train.like(each, name) for name, each in (held_out or {}).items() if each is not None}
+    for name, source in {"data": train, **others}.items():
+        if not len(source):
             raise UserError(f"{name} has no samples; give a data set that has some")
     samples = EXAMPLE_SAMPLES
     if collate is None:
         try:
-            for source in filter(None, (train, held_out)):
+            for source in (train, *others.values()):
                 source.batch(source.probed_keys())
         except UserError:
             if microbatch_size > 1:
@@ -263,7 +257,7 @@ def prepare_data(
     kept = [(key, train.sample(key)) for key in keys] if train.stream else []
     batches = batches.with_samples(partial(_real_batch, train, count, kept), train.singles)
     flat = batches.flatten(first)  # raises if the data do not match the example
-    return UserData(train, held_out, batches, count, None if count is None else flat, needs_single_samples=samples == 1)
+    return UserData(train, others, batches, count, None if count is None else flat, needs_single_samples=samples == 1)
 
 
 def prepare_own_batches(
@@ -282,7 +276,7 @@ def prepare_own_batches(
     countable = next((each for each in candidates if count is not None and checked_count(count, each)), None)
     batches = BatchFormat(candidates[0] if countable is None else countable)
     kept = None if countable is None else tuple(map(torch.clone, batches.example))
-    return UserData(BatchSource(list(candidates), collator), None, batches, count, kept)
+    return UserData(BatchSource(list(candidates), collator), {}, batches, count, kept)
 
 
 def _early_keys(source: BatchSource, samples: int) -> Iterator[Keys]:

@@ -49,6 +49,9 @@ LANGUAGE_MODEL_FORMAT = LogFormat(
 NO_LOG_LINES = LogFormat("", "", "")  # for scripts that print their own
 
 
+INPUT_TOKENS = "input_tokens"  # the key of a further sum, if a batch's inputs are tokens
+
+
 class Criterion(Protocol):
     """A loss that is computed per micro-batch, with the sums that the metrics are derived from.
 
@@ -184,6 +187,7 @@ class BertPretraining:
         with torch.no_grad():
             sums = {
                 "samples": _number_of(follows),
+                INPUT_TOKENS: _number_of(labels),
                 "lm": lm.detach(),
                 "masked": self._masked(labels),
                 "correct": (scores.argmax(1) == labels).sum(),  # `ignore` is never an argmax

@@ -144,7 +144,8 @@ class StaticReplicas:
             live[name].copy_(rows[self._collectives.world.pipeline])
 
     def next_segment(self) -> None:
-        self.restore_statistics(self.unaveraged)
+        if self.segment + 1 < len(self._assignment.segments.sync_points):
+            self.restore_statistics(self.unaveraged)
         self.unaveraged = {}
         self.segment += 1
 

@@ -19,6 +19,16 @@ def speed_line(epoch: int, batch: int, *, samples_per_s: float, shown: str) -> s
     return f"Epoch[{epoch}] Batch [{batch}]\tSpeed: {samples_per_s:.2f} samples/sec\t{shown}"
 
 
+def metrics_line(step: int, metrics: Mapping[str, object]) -> str:
+    """Return the line of an evaluation's metrics.
+
+    >>> metrics_line(20, {"eval_loss": 0.123456, "eval_matrix": [[1]], "eval_count": 3})
+    'step 20: eval_loss 0.12346, eval_count 3'
+    """
+    shown = (f"{name} {value:.5g}" for name, value in metrics.items() if isinstance(value, int | float))
+    return f"step {step}: {', '.join(shown)}"
+
+
 def io_line(batch: int, *, samples_per_s: float) -> str:
     """Return the line of --test-io 1."""
     return f"Batch [{batch}]\tSpeed: {samples_per_s:.2f} samples/sec"

@@ -10,7 +10,7 @@ Sums, not means, are added over replicas, so unequal shards and short last batch
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import datetime
 from typing import Any, NamedTuple
 
@@ -186,21 +186,25 @@ class MetricsLogger:
         samples: float,
         seconds: float,
         lr: float,
+        printed: Collection[str] = (),
         **extra: Any,
-    ) -> None:
-        """Log a window that ends at `batch` of the epoch and `update` of the run.
+    ) -> dict[str, Any]:
+        """Log and return the values of a window that ends at `batch` of the epoch and `update` of the run.
 
-        All pipelines together trained `samples` in its `seconds`; `sums` has the metrics reported so far.
+        All pipelines together trained `samples` in its `seconds`; `sums` has the metrics reported so far. The line
+        also shows those of `extra` that are `printed`.
         """
         means = self._criterion.means(sums)
         speed = samples / seconds if seconds > 0 else 0.0
         shown = self._criterion.log_format.window.format(**means)
         if shown:
+            shown += "".join(f"\t{name}={extra[name]:.6g}" for name in printed)
             self.info(speed_line(epoch + self._first_epoch, batch, samples_per_s=speed, shown=shown))
         values = {"samples_per_s": speed, "step_s": seconds / max(1, update - self._update), **means, "lr": lr}
         values["samples"] = sums.get("samples", 0.0)  # the samples behind the means
         self._write("window", {"epoch": epoch, "batch": batch, "update": update, **values, **extra})
         self._update = update
+        return values | extra
 
     def epoch(self, *, epoch: int, update: int, sums: Sums, lr: float, seconds: float, **extra: Any) -> None:
         """Log the end of an epoch; `sums` covers all its batches on all replicas."""

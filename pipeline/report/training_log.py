@@ -23,9 +23,9 @@ from pipeline.core.config.base import FIT
 from pipeline.core.io.encoding import finite
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.data.epochs import StepSchedule
-from pipeline.models.criterion import Criterion
+from pipeline.models.criterion import INPUT_TOKENS, Criterion
 from pipeline.report.divergence import DivergenceCheck
-from pipeline.report.log_format import add_sums
+from pipeline.report.log_format import add_sums, metrics_line
 from pipeline.report.metrics_logger import MetricsLogger, Traffic, Window
 from pipeline.report.summary import peak_memory_bytes
 from pipeline.report.writers import GROUPS, JsonLines, ScalarWriter, TensorBoard, group_sizes
@@ -135,6 +135,7 @@ class TrainingLog:
             the device, and `pipeline`, its means over an epoch.
         clock: the clock, in seconds.
         recover: as for `DivergenceCheck`.
+        on_window: called with the batches done and the values of every progress line.
     """
 
     def __init__(
@@ -155,7 +156,10 @@ class TrainingLog:
         own_writer: ScalarWriter | None = None,
         clock: Callable[[], float] = perf_counter,
         recover: Callable[[], bool] = lambda: False,
+        on_window: Callable[[int, Mapping[str, Any]], object] = lambda batches, values: None,
     ) -> None:
+        self._on_window = on_window
+        self._grad_norm: float | None = None  # of the last update
         self._settings, self._step_schedule, self._is_logging_rank = settings, step_schedule, is_logging_rank
         self._listeners, self._length = listeners, length
         self._rate, self._clock, self._progress = rate, clock, progress
@@ -210,12 +214,12 @@ class TrainingLog:
         self._window_start += seconds
         self._epoch_start += seconds
 
-    def updated(self, batches: int, batch_index: int, sums: dict[str, Tensor]) -> None:
-        """Record an update with the `sums` of its batches.
+    def updated(self, batches: int, batch_index: int, sums: dict[str, Tensor], grad_norm: float | None = None) -> None:
+        """Record an update with the `sums` of its batches, and its gradient norm if that was computed.
 
         The job has reached the global batch `batch_index`, which is `batches` in the step schedule.
         """
-        due = self._note(batches, sums)
+        due, self._grad_norm = self._note(batches, sums), grad_norm
         self._reached_batch = max(self._reached_batch, batch_index + 1)
         if self._since is None:
             self._since, self._window_start = self._reached_batch, self._clock()
@@ -310,18 +314,25 @@ class TrainingLog:
         now, busy, rows = self._clock(), self._busy_s(), self._window
         seconds, update = now - self._window_start, self._step_schedule.updates_after(batches)
         names = dict.fromkeys(name for _, row in rows for name in row)
-        self.log.window(
+        sums = {name: math.fsum(row.get(name, 0.0) for _, row in rows) for name in names}
+        more = {} if self._grad_norm is None else {"grad_norm": self._grad_norm}
+        if (tokens := sums.get(INPUT_TOKENS, sums.get("words"))) and sums.get("samples") and seconds > 0:
+            more["tokens_per_s"] = tokens / sums["samples"] * samples / seconds  # some pipelines' sums may be late
+        values = self.log.window(
             epoch=(batches - 1) // self._step_schedule.batches_per_epoch,
             batch=(batches - 1) % self._step_schedule.batches_per_epoch + 1,
             update=update,
-            sums={name: math.fsum(row.get(name, 0.0) for _, row in rows) for name in names},
+            sums=sums,
             samples=samples,
             seconds=seconds,
             lr=self._rate(update - 1),
             bubble=max(0.0, 1.0 - (busy - self._window_busy) / seconds) if seconds > 0 else 0.0,
             memory_bytes=peak_memory_bytes(self._device),
+            printed=tuple(more) if self._settings.task == FIT else (),
+            **more,
         )
         self._window_start, self._window_busy, self._window = now, busy, []
+        self._on_window(batches, values)
 
     def _close_epoch(self, batches: int, extra: Mapping[str, float] = MappingProxyType({})) -> None:
         if self._own_writer is not None:
@@ -348,11 +359,13 @@ class TrainingLog:
         )
         self.log.traffic(epoch=epoch, update=update, more=Traffic(more["bytes"], more["payload_bytes"]))
 
-    def validated(self, batches: int, sums: dict[str, float]) -> None:
-        """Log a validation; `sums` covers this pipeline's share. Collective over last stages."""
-        total = self._listeners.total(sums)
+    def validated(self, batches: int, sums: dict[str, float], metrics: Mapping[str, Any]) -> None:
+        """Log a validation: the `sums` of the whole first set, and further `metrics` under their `eval_` names."""
         epoch = max(0, batches - 1) // self._step_schedule.batches_per_epoch  # --evaluate may come before any batch
-        self.log.validation(epoch=epoch, update=self._step_schedule.updates_after(batches), sums=total)
+        update = self._step_schedule.updates_after(batches)
+        self.log.validation(epoch=epoch, update=update, sums=sums, **metrics)
+        if metrics:
+            self.info(metrics_line(update, metrics))
 
     def _show_progress(self, batches: int) -> None:
         if self._is_logging_rank():

@@ -77,6 +77,8 @@ class TensorBoard:
             "validation": {},
             "window": {
                 "samples_per_s": "Performance/samples_per_s",
+                "tokens_per_s": "Performance/tokens_per_s",
+                "grad_norm": "Performance/grad_norm",
                 "step_s": "Performance/step_s",
                 "bubble": "Performance/bubble",
                 "memory_bytes": "Performance/memory_bytes",
@@ -108,6 +110,8 @@ class TensorBoard:
             if name in values:
                 self._writer.add_scalar(tag, values[name], step)
         for name in values:
+            if event == "validation" and name.startswith("eval_") and isinstance(values[name], int | float):
+                self._writer.add_scalar(name.replace("_", "/", 1), values[name], values["update"])
             if name.startswith("samples_of_pipeline_"):
                 self._writer.add_scalar(f"Replicas/{name}", values[name], step)
         sizes = group_sizes(values)

@@ -323,6 +323,7 @@ class Stage:
         with self._statistics_lock, self._autocast(), local.recomputing(entry, self.device):
             if local.segment is not None:
                 entry.seeds = UnitSeeds(lambda unit: self._seeded.reseed(self._seed_of(unit, name)))
+                self._sums.add({} if local.criterion is None else local.segment.token_sums(inputs))
             outputs = self._run_blocks(local, inputs, name, entry.seeds)
             self.weights.reclaim()
             if local.criterion is None:

@@ -45,7 +45,7 @@ from pipeline.stage.stage import Stage
 from pipeline.train.data_check import StoredFingerprint, check_resumed_data, note_trained_data
 from pipeline.train.output_paths import rescue_weights
 from pipeline.train.plan import RunPlan, Task, sampler_order
-from pipeline.train.stateful import States, kind_of
+from pipeline.train.stateful import States, WeightsState, kind_of
 from pipeline.train.stream_state import stream_bookmark
 from pipeline.train.user_optimizer import check_same_optimizer, without_optimizer
 
@@ -112,6 +112,7 @@ class CheckpointManager:
 
     Attributes:
         unvalidated: whether a signal interrupted the validation that precedes the checkpoint last loaded or saved.
+        best_steps: returns the steps of the best checkpoint, which rotation spares, and of its predecessors.
     """
 
     def __init__(
@@ -137,6 +138,7 @@ class CheckpointManager:
         self._store = CheckpointStore(plan.settings, collectives, plan.resume)
         self._resumed_from: Path | None = None  # set if the checkpoint has as many pipelines as this run
         self.unvalidated = False
+        self.best_steps: Callable[[], tuple[int, ...]] = tuple
         self._export_failure = ""
         self._rescue_note = ""  # where the weights are, if they are not where they should be
 
@@ -192,6 +194,16 @@ class CheckpointManager:
                 f"the checkpoint was written with {before} thread(s) a process, this run has {threads}: they agree up "
                 f"to rounding, not bit for bit; set OMP_NUM_THREADS={before} for that"
             )
+
+    def load_weights(self, folder: str) -> None:
+        """Replace the stage's weights by those of a checkpoint of this run; needs no other rank."""
+        from pipeline.checkpointing import dcp
+
+        weights, shapes = States([WeightsState(self._stage)]), dcp.read_shapes(folder)
+        with self._guard:
+            targets = weights.load_targets(shapes, dcp.read_dtypes(folder))
+            dcp.load(folder, targets)
+            weights.load(targets, {})
 
     def _load_unaveraged(self, folder: Path, shapes: Mapping[str, torch.Size]) -> None:
         """Give this replica of a static job the running statistics that it had when the run was interrupted."""
@@ -342,6 +354,7 @@ class CheckpointManager:
                 group=world.pipeline_group(),
                 check_may_write=self._replicas.check_may_write,
                 background=background,
+                best=self.best_steps(),
                 finite=self._divergence.must_be_finite(),
             )
             self._announce(saved)

@@ -113,11 +113,12 @@ def check_same_data(task: Task, collectives: Collectives) -> None:
     world = collectives.world
     if world.size == 1 or world.identity.threads:  # one process, and so one data set
         return
+    others = {f"{name!r} validation": data for name, data in list(task.evaluation.named.items())[1:]}
+    splits = {"training": task.train, "validation": task.val, **others, "test": task.evaluation.test}
     mine = {
         "rank": world.rank,
         "host": world.host,
-        "training": list(fingerprint(task.train)),
-        "validation": list(fingerprint(task.val)),
+        **{name: list(fingerprint(data)) for name, data in splits.items()},
     }
     problem = collectives.first_problem(_difference(collectives.reference_value(mine), mine))
     if problem is not None:
@@ -129,7 +130,7 @@ def _difference(reference: dict[str, Any], mine: dict[str, Any]) -> str | None:
     first, second = (f"rank {each['rank']} ({each['host']})" for each in ranks)
     if first == second:
         first, second = "the job at its start", f"the restarted {second}"
-    for name in ("training", "validation"):
+    for name in (name for name in mine if name in reference and name not in ("rank", "host")):
         one, other = (DataFingerprint(*each[name]) for each in ranks)
         if one.size != other.size:
             return f"the data differ: {first} has {one.size} {name} samples, {second} has {other.size}; {_REMEDY}"

@@ -35,7 +35,7 @@ def evaluate(settings: Settings, task: Task, world: World, *, hooks: RunHooks = 
     Raises:
         UserError: the weights cannot be read or are another model's, or there is nothing to validate on.
     """
-    if task.val is None:
+    if task.val is None and task.evaluation.test is None:
         raise UserError("evaluation needs validation samples: give a data set that has a validation split")
     settings = replace(settings, resume=settings.resume_directory, checkpoint=None)  # nothing is written there
     collectives = StaticCollectives(world)

@@ -21,7 +21,7 @@ from pipeline.errors import UserError
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.outputs import Labels, OutputRecorder, concatenated
 from pipeline.replicas.collectives import Collectives
-from pipeline.replicas.last_stages import last_stages, transfer
+from pipeline.train.last_stages import last_stages, transfer
 from pipeline.train.plan import Split, Task
 
 # Keys, or their prefixes, of what travels with the criterion's sums.
@@ -102,6 +102,7 @@ class Evaluator:
     ) -> None:
         self._task, self._collectives, self._validate = task, collectives, validate
         self._world, self._others = collectives.world, last_stages(collectives)
+        self.has_failed = False  # whether `join` has raised on all ranks
         self._error: Exception | None = None  # what the user's functions have raised on this rank
 
     def evaluate(self, data: Split, count: int, number: int, *, predicts: bool = False) -> Evaluated | None:
@@ -115,7 +116,8 @@ class Evaluator:
     ) -> Shard | None:
         """Run shard `number` of `count` on this pipeline; None if it is `interruptible`, and a signal has ended it."""
         task = self._task()
-        recorder = make_recorder(task) if predicts or task.evaluation.compute_metrics is not None else None
+        records = predicts or task.evaluation.compute_metrics is not None
+        recorder = make_recorder(task, device=self._world.device) if records else None
         with nullcontext() if recorder is None else recorder.recording():
             sums = self._validate(data=data, pipelines=count, pipeline=number, interruptible=interruptible)
         return None if sums is None else Shard(data, count, number, sums, recorder)
@@ -134,6 +136,7 @@ class Evaluator:
             if outcome is None:
                 return None
             if ERROR in outcome:
+                self.has_failed = True
                 raise error or UserError(outcome[ERROR])
             if AGAIN not in outcome:
                 outputs = transfer(outputs, world.pipeline_group(), source=world.last_worker) if predicts else None

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from math import inf
 from time import monotonic
@@ -32,7 +32,7 @@ from pipeline.train.plan import RunPlan
 logger = get_logger(__name__)
 
 # Keys of the votes, which are summed over the ranks.
-SIGNAL, LEAVES, WHOLE_JOB, UNVALIDATED = "signal ", "leaves ", "whole job", "unvalidated"
+SIGNAL, LEAVES, WHOLE_JOB, UNVALIDATED, DUE = "signal ", "leaves ", "whole job", "unvalidated", "due"
 
 
 class Decision(NamedTuple):
@@ -43,12 +43,14 @@ class Decision(NamedTuple):
         leaving: the pipelines that were signalled.
         whole_job: whether all pipelines stop.
         unvalidated: whether a validation was given up because of the signal.
+        due: whether the time for a checkpoint has come.
     """
 
     number: int = 0
     leaving: frozenset[int] = frozenset()
     whole_job: bool = False
     unvalidated: bool = False
+    due: bool = False
 
 
 def signal_votes(watch: SignalWatch, world: World, *, elastic: bool, team: int = 1) -> dict[str, float]:
@@ -73,16 +75,21 @@ def decide(votes: Mapping[str, float], *, live: int, min_replicas: int) -> Decis
         frozenset(int(key.removeprefix(kind)) for key in votes if key.startswith(kind)) for kind in (SIGNAL, LEAVES)
     )
     whole_job = bool(numbers) and (WHOLE_JOB in votes or live - len(leaving) < min_replicas)
-    return Decision(min(numbers, default=0), leaving, whole_job, UNVALIDATED in votes)
+    return Decision(min(numbers, default=0), leaving, whole_job, UNVALIDATED in votes, DUE in votes)
 
 
 class Interrupts:
-    """One rank's part in unscheduled checkpoints. Without --checkpoint it does nothing."""
+    """One rank's part in unscheduled checkpoints. Without --checkpoint it only serves callbacks.
+
+    Attributes:
+        is_requested: whether a callback on this rank waits for a sync point.
+    """
 
     def __init__(self, plan: RunPlan, collectives: Collectives, replicas: Replicas) -> None:
         self._settings, self._step_schedule = plan.settings, plan.step_schedule
         self._collectives, self._world, self._replicas = collectives, collectives.world, replicas
-        self.enabled = plan.settings.checkpoint is not None
+        self.enabled = plan.settings.checkpoint is not None or plan.step_schedule.cuts_on_request
+        self.is_requested: Callable[[], bool] = lambda: False
         self._watch = current_watch()
         self._early_stop: EarlyStop | None = None
         self._due_at = inf
@@ -102,6 +109,13 @@ class Interrupts:
         """Count the time to the next timed checkpoint from now."""
         self._due_at = monotonic() + (self._settings.checkpoint_interval_s or inf)
 
+    def stop_clock(self) -> None:
+        """Ask for no timed checkpoint until `restart_clock`, since one is being written."""
+        self._due_at = inf
+
+    def _wants_cut(self) -> bool:
+        return self._due() or self.is_requested()
+
     def _due(self) -> bool:
         """Return whether a timed checkpoint is due; only the clock of the first live rank counts."""
         return monotonic() >= self._due_at and self._world.stage == 0 and self._collectives.is_logging_rank()
@@ -116,7 +130,7 @@ class Interrupts:
             replicas.gate,
             world.group(range(world.size)) if world.size > 1 else None,
             watch=self._watch,
-            due=self._due,
+            due=self._wants_cut,
             end_of_update=lambda batches: schedule.batch_after(schedule.updates_after(batches)),
         )
         return self._early_stop.running()
@@ -128,7 +142,7 @@ class Interrupts:
 
         def ask() -> None:
             while not finished.wait(ROUND_S):
-                if self._watch.number or self._due():
+                if self._watch.number or self._wants_cut():
                     replicas.request_sync_point()
 
         thread = threading.Thread(target=ask, name="early stop", daemon=True)
@@ -150,10 +164,12 @@ class Interrupts:
         """Agree with all ranks of the `live` pipelines on what follows this sync point."""
         if not self.enabled:
             return Decision()
-        self._due_at = inf  # a checkpoint follows, and restarts the clock
         unvalidated = {} if validated else {UNVALIDATED: 1.0}
         mine = signal_votes(self._watch, self._world, elastic=self._collectives.is_elastic, team=self._settings.team)
         mine |= unvalidated
+        if self._due():
+            mine[DUE] = 1.0
+            self.stop_clock()
         if isinstance(self._replicas, ElasticReplicas):
             votes = self._replicas.vote(mine) or unvalidated  # without an answer, only what all stages know counts
         else:

@@ -35,13 +35,14 @@ from pipeline.schedules.config import ScheduleConfig, staleness_warning
 from pipeline.schedules.orders import Schedule, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.validator import validate
-from pipeline.settings import Settings
+from pipeline.settings import Settings, option
 from pipeline.stage.build import ties_of
 from pipeline.stage.optim.user import UserOptimizer
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.tied_weights import Tie, links_of
 from pipeline.sync import make_synchroniser
 from pipeline.sync.config import ReplicaConfig
+from pipeline.train.callbacks import handles
 from pipeline.train.sgd_defaults import with_sgd_defaults
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -94,6 +95,11 @@ class Evaluation:
     label_names: Sequence[str] | None = None
     callbacks: Sequence[Any] = ()
 
+    @property
+    def acts_on_log(self) -> bool:
+        """Whether a callback may ask to stop or save at a progress line."""
+        return handles(self.callbacks, "on_log")
+
 
 @renamed_fields(photos="imagenet_style", pace="emulated_timing", listen="make_writer", keep="on_epoch_end")
 @dataclass(frozen=True, kw_only=True)
@@ -130,6 +136,11 @@ class Task:
     model_files: Callable[[], Mapping[str, Tensor]] | None = None
     own_batch_size: int | None = None
     needs_single_samples: bool = False
+
+    @property
+    def validation_sets(self) -> Mapping[str, Split]:
+        """Name -> validation set; a single one has the name ""."""
+        return self.evaluation.named or ({} if self.val is None else {"": self.val})
 
     @cached_property
     def least_samples(self) -> int:
@@ -336,7 +347,8 @@ def _runs_across_epochs(settings: ReplicaConfig, step_schedule: StepSchedule, *,
     Draining changes the result only where weights are `stale`, and only if no validation or checkpoint drains anyway.
     Threads count their batches from 0, so after a resume within an epoch they cannot tell where accumulation ends.
     """
-    drains_anyway = step_schedule.validate_every == 1 or step_schedule.checkpoint_every is not None
+    validates = step_schedule.validate_every == 1 and step_schedule.validate_steps is None
+    drains_anyway = validates or step_schedule.checkpoint_every is not None
     aligned = step_schedule.accumulate == 1 or step_schedule.start % step_schedule.batches_per_epoch == 0
     return stale and aligned and not settings.elastic and not drains_anyway
 
@@ -347,12 +359,18 @@ def _step_schedule(
     """Return the schedule of the run's validations and checkpoints."""
     if settings.lr_schedule == "plateau" and task.val is None:
         raise UserError("--lr-schedule plateau follows the validation loss, and these data have none; choose step")
+    for name in settings.validation_options if task.val is None or not settings.validate_every else ():
+        raise UserError(f"{option(name)} needs validations, and this run makes none; give validation data (val=)")
+    may_pause = schedule_of(settings.pipeline).flushes and not syncs_at_epoch_end  # then that changes no result
     return StepSchedule(
         batches_per_epoch=data.batches_per_epoch,
         epochs=settings.epochs,
         accumulate=settings.accumulate,
         max_updates=settings.max_steps,
         validate_every=0 if task.val is None else settings.validate_every,
+        validate_steps=settings.eval_steps,
+        pause_every=settings.disp_batches if may_pause and task.evaluation.acts_on_log else 0,
+        cuts_on_request=task.evaluation.acts_on_log and not may_pause,
         checkpoint_every=settings.checkpoint_steps if settings.checkpoint or task.on_epoch_end else None,
         syncs_at_epoch_end=syncs_at_epoch_end,
         start=data.first_batch,

@@ -6,7 +6,7 @@ import gc
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from time import perf_counter
@@ -124,7 +124,7 @@ def train_rank(
     world = collectives.world
     trainer, machine = open_worker(Trainer, settings, task, collectives, transport, hooks=hooks)
     checkpoints, trace_failure, summary_failure, finished = trainer.checkpoints, "", "", False
-    with ExitStack() as watched, _closing_if_preempted(trainer), checkpoints.open():
+    with closing(trainer.monitor), ExitStack() as watched, _closing_if_preempted(trainer), checkpoints.open():
         if not collectives.joined_late:  # else it copies a live replica
             checkpoints.load()
         hooks.after_load(trainer)

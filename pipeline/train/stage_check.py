@@ -54,7 +54,8 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
             is_leader = collectives.is_leader and not collectives.joined_late
             problem = collectives.broadcast_from_zero(attempt(check) if is_leader else None)
         model.recipe.plan.evaluation_error = problem or model.recipe.plan.evaluation_error
-    if task.val is not None and (settings.validate_every or settings.evaluate):
+    validates = task.val is not None and (settings.validate_every or settings.evaluate)
+    if validates or task.evaluation.test is not None:
         check_evaluates(model, stages=len(plan.counts))
 
 

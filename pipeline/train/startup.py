@@ -32,6 +32,7 @@ from pipeline.models.replay.run import count_data_tensors
 from pipeline.models.shared import with_all_ties
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
+from pipeline.report.trackers import check_installed
 from pipeline.schedules.orders import schedule_of
 from pipeline.schedules.program import edges
 from pipeline.settings import Settings
@@ -77,6 +78,7 @@ def prepare_run(settings: Settings, task: Task, world: World) -> tuple[Settings,
     atexit.register(gc.freeze)  # else the last garbage collection delays the exit by seconds
     check_layout(settings, world)
     check_synchroniser(settings, task.optimizer)
+    check_installed(settings.report_to or ())
     with logging_rank(world.rank):
         settings, task = drop_ignored_options(settings), with_log_lines(task, settings)
         choose_chunked_loss(settings, task.model)

@@ -30,7 +30,6 @@ from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.outputs import OutputRecorder
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
-from pipeline.replicas.last_stages import transfer
 from pipeline.report.training_log import NullTrainingLog
 from pipeline.schedules import program as schedules
 from pipeline.schedules.validator import validate
@@ -38,6 +37,7 @@ from pipeline.stage.executor import Hooks
 from pipeline.sync import make_synchroniser
 from pipeline.train.build_replicas import plan_segments
 from pipeline.train.evaluator import Evaluated, describe_failure
+from pipeline.train.last_stages import transfer
 from pipeline.train.plan import RunPlan, Split, Task, with_stored_batching
 from pipeline.train.stateful import StageReplicaState, States, ValuesOnly
 from pipeline.train.validation import run_validation

@@ -12,8 +12,10 @@ full throughout it, also across epochs. Every rank runs the same code. Static an
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import closing
 from datetime import datetime
 from time import perf_counter
+from typing import Any
 
 from typing_extensions import override
 
@@ -21,10 +23,15 @@ from pipeline.coordination.rpc.errors import JobOver
 from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.data.epochs import DataPosition
 from pipeline.data.loader import InputSupply, MicrobatchSampler, TargetSupply
-from pipeline.errors import CoordinatorLost, TooFewReplicas
+from pipeline.errors import CoordinatorLost, TooFewReplicas, UserError, attempt
+from pipeline.report.log_format import metrics_line
 from pipeline.report.metrics_logger import run_name
 from pipeline.report.training_log import NullTrainingLog, SynchronousExchange, TrainingLog
 from pipeline.schedules import program as schedules
+from pipeline.train.callbacks import TrainerControl
+from pipeline.train.evaluator import PredictionOutput, Shard, prefixed
+from pipeline.train.monitor import Monitor
+from pipeline.train.stateful import Stateful
 from pipeline.train.worker import Worker, input_ranks
 
 TRAFFIC = {"bytes": "mixed_bytes", "payload_bytes": "payload_bytes"}  # key in the log -> key in `Replicas.sync_stats`
@@ -39,7 +46,18 @@ class Trainer(Worker):
         self._supplied: MicrobatchSampler | None = None  # the sampler that the data loaders follow
         self._bytes_logged: Mapping[str, float] = {}  # sent to other replicas, up to the last sync point
         self._segment_start = 0.0
+        self.monitor, self.test_output = (
+            Monitor(self.plan, self.task, self.collectives),
+            PredictionOutput(None, None, {}),
+        )
         super().build()
+        self.checkpoints.best_steps = self.monitor.best_steps
+        if self.step_schedule.cuts_on_request:
+            self.interrupts.is_requested = self.monitor.has_request
+
+    @override
+    def own_states(self) -> list[Stateful]:
+        return [self.monitor]
 
     def run(self) -> None:
         """Train from the current position to the end of the step schedule.
@@ -50,7 +68,7 @@ class Trainer(Worker):
         replicas, segments = self.replicas, self.segments
         first = segments.batch_indices(0)[0] if segments.sync_points and not self.collectives.joined_late else None
         self.log.begin(self.batches, first)
-        self._catch_up_on_validation()
+        self._begin()
         try:
             with replicas.rejoin_if_fenced():
                 replicas.initial_sync(self.replica_state)
@@ -60,6 +78,7 @@ class Trainer(Worker):
                     replicas.final_sync()
                     self.on_sync_point(replicas.segment)
                     replicas.next_segment()
+            self._finish()
         except JobOver:
             self.job_ended = True
         except (CoordinatorLost, TooFewReplicas):
@@ -92,7 +111,9 @@ class Trainer(Worker):
         self.checkpoints.poll()
         if self.world.is_last_stage:  # only it has a loss
             batch_index = assignment.batch_index(batch)
-            self.log.updated(self.segments.batch(batch_index) + 1, batch_index, self.stage.take_sums())
+            self.log.updated(
+                self.segments.batch(batch_index) + 1, batch_index, self.stage.take_sums(), self.stage.grad_norm
+            )
 
     def on_sync_point(self, segment: int) -> None:
         """Log, validate and checkpoint at the end of a segment, while all replicas have the same weights."""
@@ -105,45 +126,129 @@ class Trainer(Worker):
         self._log_traffic()
         if self.step_schedule.ends_epoch(batches):
             self.checkpoints.call_epoch_hook(batches)
-        pipelines, index = self.replicas.size_and_index()
-        validates, sums = self.step_schedule.validates(batches), None
-        if validates:
-            sums = self._validate(
-                data=self.task.val, pipelines=pipelines, pipeline=index, interruptible=self._may_give_up_validation()
-            )
-        decision = self.interrupts.vote(live=pipelines, validated=sums is not None or not validates)
-        if sums is not None and not decision.unvalidated:
-            self._after_validation(sums)
-        if self.segments.checkpoints(segment):
-            self.checkpoints.save(batches, stopping=bool(decision.number), unvalidated=decision.unvalidated)
-            self.interrupts.restart_clock()
-        self.interrupts.act(decision, updates=self.step_schedule.updates_after(batches))
+        self._validate_and_save(segment)
         self.log.paused(perf_counter() - started)
 
-    def _may_give_up_validation(self) -> bool:
-        """Return whether a signal ends a validation; not if pipelines that may stay need it for their learning rate."""
-        return self.interrupts.enabled and not (self.collectives.is_elastic and self.lr_scheduler.stateful)
-
-    def _after_validation(self, sums: dict[str, float]) -> None:
-        self._log_validation(sums)
-        if message := self.lr_scheduler.after_validation(self.batches, sums):
-            self.log.info(message)
-
-    def _catch_up_on_validation(self) -> None:
-        """Make the validation that a signal interrupted just before the resumed checkpoint."""
-        if self.checkpoints.unvalidated and self.step_schedule.validate_every:
-            self._after_validation(
-                self._validate(data=self.task.val, pipelines=self.world.num_pipelines, pipeline=self.world.pipeline)
-                or {}
+    def _validate_and_save(self, segment: int) -> None:
+        batches, schedule, monitor = self.batches, self.step_schedule, self.monitor
+        pipelines, index = self.replicas.size_and_index()
+        asked = monitor.agree(TrainerControl())
+        validates = schedule.validates(batches) or (asked.should_training_stop and schedule.validate_every > 0)
+        shards = self._run_validation(pipelines, index, self._may_give_up_validation()) if validates else {}
+        decision = self.interrupts.vote(live=pipelines, validated=shards is not None)
+        if shards and not decision.unvalidated:
+            self._after_validation(shards)
+            asked = monitor.agree(asked)
+        stopping = bool(decision.number) or asked.should_training_stop
+        is_wanted = self.settings.checkpoint is not None and (stopping or decision.due or asked.should_save)
+        if is_wanted or self.segments.checkpoints(segment):
+            self.interrupts.stop_clock()
+            self.checkpoints.save(
+                batches, stopping=stopping or monitor.awaits_checkpoints, unvalidated=decision.unvalidated
             )
+            self.interrupts.restart_clock()
+            asked = monitor.saved(batches, asked)
+        self.interrupts.act(decision, updates=schedule.updates_after(batches))
+        if asked.should_training_stop:
+            self._end_after(segment + 1)
 
-    def _log_validation(self, sums: dict[str, float]) -> None:
-        self.log.validated(self.batches, sums or dict.fromkeys(self.task.criterion.names, 0.0))
+    def _end_after(self, segments: int) -> None:
+        """End the run after this many segments."""
+        if segments < len(self.segments.sync_points):
+            self.segments.sync_points = self.segments.sync_points[:segments]
+            self.log.info(self.monitor.describe_stop(self.batches))
+
+    # --- validation
+
+    def _may_give_up_validation(self) -> bool:
+        """Return whether a signal ends a validation; not if pipelines that may stay need its result."""
+        settings, callbacks = self.settings, self.task.evaluation.callbacks
+        is_needed = self.lr_scheduler.stateful or settings.keeps_best or settings.early_stopping_patience or callbacks
+        return settings.checkpoint is not None and not (self.collectives.is_elastic and is_needed)
+
+    def _own_shard(self) -> tuple[int, int]:
+        """Return the number of live pipelines as far as this one knows, and its index among them."""
+        live = self.collectives.from_last_stage(sorted({*self.replicas.participants().live, self.world.pipeline}))
+        return len(live), live.index(self.world.pipeline)
+
+    def _run_validation(self, pipelines: int, index: int, interruptible: bool = False) -> dict[str, Shard] | None:
+        """Run this pipeline's shard of each validation set; None if a signal has ended that."""
+        shards = {}
+        for name, data in self.task.validation_sets.items():
+            if (shard := self.evaluator.run(data, pipelines, index, interruptible=interruptible)) is None:
+                return None
+            shards[name] = shard
+        return shards
+
+    def _after_validation(self, shards: Mapping[str, Shard]) -> None:
+        """Compute and log the metrics, and pass them on. If that fails, the training so far is saved."""
+        results, metrics = [], dict[str, Any]()
+        for name, shard in shards.items():
+            try:
+                found = self.evaluator.join(shard)
+            except Exception:
+                self._save_unvalidated() if self.evaluator.has_failed else None
+                raise
+            if found is None:  # this pipeline meets the reason at its next request
+                return
+            results.append(found)
+            metrics |= prefixed(found.metrics, "eval", name)
+        if isinstance(problem := attempt(lambda: self.monitor.check(metrics)), UserError):
+            self._save_unvalidated()
+            raise problem
+        is_plain = "" in shards and self.task.evaluation.compute_metrics is None and not self.settings.eval_steps
+        self.log.validated(self.batches, results[0].sums, {} if is_plain else metrics)
+        if not self.settings.evaluate and (line := self.lr_scheduler.after_validation(self.batches, results[0].sums)):
+            self.log.info(line)
+        self.monitor.evaluated(self.batches, metrics)
+
+    def _save_unvalidated(self) -> None:
+        if self.settings.checkpoint is not None and self.batches > self.step_schedule.start:
+            self.checkpoints.save(self.batches, stopping=True, unvalidated=True)
+            self.collectives.barrier()
+
+    def _begin(self) -> None:
+        """Tell the callbacks, and make the validation that was interrupted just before the resumed checkpoint."""
+        self.monitor.begin(self.batches)
+        asked = TrainerControl(should_training_stop=self.monitor.is_out_of_patience)
+        if self.checkpoints.unvalidated and self.step_schedule.validate_every:
+            self._after_validation(self._run_validation(*self._own_shard()) or {})
+            asked = self.monitor.agree(TrainerControl())
+        if asked.should_training_stop:
+            self._end_after(0)
+
+    def _finish(self) -> None:
+        """Load the best weights if that is asked for, and predict."""
+        if self.settings.load_best_model_at_end:
+            self.collectives.barrier()  # the last checkpoint is complete
+            best = self.collectives.from_last_stage(self.monitor.best_checkpoint())
+            if best is not None:
+                self.checkpoints.load_weights(best[0])
+                self.monitor.loaded(best[1])
+                self.log.info(f"loaded the weights of {best[0]}")
+            if best is None or best[1] != self.monitor.best.step:
+                self.log.warning(
+                    "warning: no checkpoint has the weights of the best validation, so they are not loaded"
+                )
+        self._predict()
+        self.monitor.end(self.batches)
+
+    def _predict(self) -> None:
+        test = self.task.evaluation.test
+        found = None if test is None else self.evaluator.evaluate(test, *self._own_shard(), predicts=True)
+        if found is not None:
+            self.test_output = PredictionOutput(*found.outputs, prefixed(found.metrics, "test"))
+        if self.test_output.metrics:
+            self.log.info(metrics_line(self.step_schedule.updates_after(self.batches), self.test_output.metrics))
+            self.monitor.log(self.batches, self.test_output.metrics)
 
     def evaluate(self) -> None:
-        """Validate the current weights, in place of `run`; called by all ranks."""
-        pipelines, index = self.replicas.size_and_index()
-        self._log_validation(self._validate(data=self.task.val, pipelines=pipelines, pipeline=index) or {})
+        """Validate the current weights and predict, in place of `run`; called by all ranks."""
+        with closing(self.monitor):
+            self.monitor.name_run()
+            if shards := self._run_validation(*self.replicas.size_and_index()):
+                self._after_validation(shards)
+            self._predict()
         self.log.close()
 
     def _log_traffic(self) -> None:
@@ -205,4 +310,5 @@ class Trainer(Worker):
             resumed=self.plan.resume is not None or collectives.joined_late,  # append to what others have written
             own_writer=None if self.task.make_writer is None else self.task.make_writer(self.world.pipeline),
             recover=self._health.stay_out,
+            on_window=self.monitor.log_window,
         )

@@ -118,6 +118,10 @@ class Worker(ABC):
     def make_log(self) -> TrainingLog | NullTrainingLog:
         """Return the log of the rank that computes the loss."""
 
+    def own_states(self) -> list[Stateful]:
+        """Return what the loop adds to the state of checkpoints and replicas."""
+        return []
+
     def plan_segments(self) -> tuple[Segments, TrainSampler]:
         """Return the segments of the run, and the sampler that divides the data into them."""
         return plan_segments(self.plan, self.task, self.collectives)
@@ -186,7 +190,7 @@ class Worker(ABC):
     @property
     def was_already_complete(self) -> bool:
         """Whether the resumed run had no step left."""
-        return self.step_schedule.start >= self.step_schedule.total_batches
+        return not self.segments.sync_points
 
     def status(self) -> dict[str, Any]:
         """Return this rank's live status, for `heturun top` and hang reports; safe to call from any thread."""
@@ -266,7 +270,9 @@ class Worker(ABC):
         self.live_stats = LiveStats(self._busy_and_blocked_s, now=perf_counter)
         norms = [LaggedNormState(self.executor.lagged_norm)] if plan.clips_with_lag else []
         self.stage.origins.init, self.stage.origins.self_contained = self.settings.init, self.settings.self_contained
-        states = States([*_stage_states(self.stage), *norms, *self.lr_scheduler.stateful, *components.stateful])
+        states = States(
+            [*_stage_states(self.stage), *norms, *self.lr_scheduler.stateful, *components.stateful, *self.own_states()]
+        )
         self._divergence = DivergenceCheck(self.stage)
         self.states, self.checkpoints = states, self.make_checkpoints(plan, states)
         self.replica_state = StageReplicaState(

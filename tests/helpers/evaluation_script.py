@@ -6,6 +6,8 @@ writes what it returns to rank-N.pt.
 
 from __future__ import annotations
 
+import os
+import signal
 import sys
 
 import numpy as np
@@ -16,6 +18,7 @@ from tests.helpers.own_loop import (
     IGNORED,
     RANK,
     ROWS,
+    count_tokens,
     make_model,
     make_optimizer,
     make_pipeline,
@@ -40,7 +43,8 @@ def scores(found):
     """Return the accuracy, and a checksum that depends on the order and the number of the samples."""
     predictions, labels = found
     real, rows = found.label_ids != IGNORED, np.arange(1, len(labels) + 1)[:, None]
-    return {"accuracy": (predictions == labels)[real].mean(), "checksum": (rows * (predictions + labels))[real].sum()}
+    checksum = (rows * (predictions + labels))[real].sum()
+    return {"accuracy": (predictions == labels)[real].mean(), "checksum": checksum, "samples": len(labels)}
 
 
 @torch.no_grad()
@@ -83,6 +87,86 @@ def own_loop():
         scheduler.step()
     seen["again"] = pipe.steps, pipe.evaluate(HELD_OUT)
     return seen
+
+
+class Recorder:
+    """A callback that notes its events, and stops the run at one of them."""
+
+    def __init__(self, event=None, step=None):
+        self.events, self._stop = [], (event, step)
+
+    def note(self, event, state, control, value):
+        self.events.append((event, state.global_step, value))
+        if event == self._stop[0] and state.global_step >= self._stop[1]:
+            control.should_training_stop = True
+
+    def on_log(self, args, state, control, logs, **kwargs):
+        self.note("log", state, control, logs)
+
+    def on_evaluate(self, args, state, control, metrics):
+        self.note("evaluate", state, control, metrics)
+
+    def on_save(self, args, state, control, checkpoint):
+        self.note("save", state, control, checkpoint)
+
+    def steps(self, event):
+        return [step for name, step, _ in self.events if name == event]
+
+    def state_dict(self):
+        return {"events": self.events}
+
+    def load_state_dict(self, state):
+        self.events = state["events"]
+
+
+def collate(rows):
+    """Pad rows; those that are lists have no labels."""
+    return without_labels(list(map(torch.tensor, rows))) if isinstance(rows[0], list) else pad(rows)
+
+
+def fit(model=None, *, val=HELD_OUT, **options):
+    usual = {"compute_metrics": scores, "preprocess_logits_for_metrics": best_class, "learning_rate": 0.01}
+    model = model or make_model()
+    return heturun.fit(model, ROWS, val=val, loss=token_loss, count=count_tokens, collate=collate, **usual | options)
+
+
+def summary(result, recorder):
+    result.export("model.safetensors")
+    fields = ("steps", "metrics", "predictions", "best_global_step")
+    return {name: getattr(result, name) for name in fields} | {"events": recorder.events}
+
+
+def best():
+    """The loss falls, but is to rise, so the first validation is the best. $DIES: the rank that dies in the second."""
+    recorder = Recorder()
+
+    def preprocess(logits, labels):
+        if os.environ.get("DIES") == str(RANK) and recorder.steps("evaluate"):
+            os.kill(os.getpid(), signal.SIGKILL)
+        return best_class(logits, labels)
+
+    result = fit(
+        val={"held": HELD_OUT, "other": OTHER},
+        test=[row.tolist() for row in HELD_OUT],
+        preprocess_logits_for_metrics=preprocess,
+        callbacks=[recorder],
+        epochs=4,
+        eval_steps=2,
+        checkpoint="checkpoints",
+        keep=1,
+        metric_for_best_model="held_loss",
+        greater_is_better=True,
+        load_best_model_at_end=True,
+        early_stopping_patience=2,
+    )
+    return summary(result, recorder)
+
+
+def stopped():
+    """The logging rank alone asks to stop, in a run that would take very long."""
+    recorder = Recorder("log", 3)
+    result = fit(test=HELD_OUT, callbacks=[recorder], max_steps=100_000, eval_steps=50_000, disp_batches=3)
+    return summary(result, recorder)
 
 
 def make_t5():

@@ -55,6 +55,51 @@ def test_an_own_loop_evaluates_predicts_and_saves_inside_a_pass(tmp_path):
         assert torch.equal(labels, pad(HELD_OUT)["labels"])
 
 
+def assert_ends_with_the_best(folder, ranks):
+    model = exported(folder)
+    expected = plain_metrics(model, HELD_OUT, "eval_held_") | plain_metrics(model, OTHER, "eval_other_")
+    for rank in ranks:
+        assert (rank["steps"], rank["best_global_step"]) == (6, 2)
+        assert rank["metrics"] == pytest.approx(expected, abs=1e-5)
+        assert_predicts(rank["predictions"], model, HELD_OUT)
+    assert sorted(path.name for path in folder.glob("checkpoints/step-*")) == ["step-00000002", "step-00000006"]
+
+
+@pytest.mark.parametrize(
+    "flags", ["--preduce", *(pytest.param(each, marks=thorough) for each in ("--pipeline 1f1b-v", "--sync d_psgd"))]
+)
+def test_fit_stops_early_and_predicts_with_the_best_weights(tmp_path, flags):
+    ranks = results(tmp_path, "best", flags)
+    assert_ends_with_the_best(tmp_path, ranks)
+    shared = [[event for event in rank["events"] if event[0] != "log"] for rank in ranks]
+    assert shared == [shared[0]] * 4
+    assert [step for event, step, _ in shared[0] if event == "save"] == [2, 5, 6]
+
+
+@thorough
+def test_a_validation_covers_the_whole_set_although_the_logging_pipeline_is_lost(tmp_path, monkeypatch):
+    monkeypatch.setenv("DIES", "1")
+    ranks = results(tmp_path, "best", "--preduce", "--max-restarts", "0", ranks=(2, 3))
+    assert_ends_with_the_best(tmp_path, ranks)
+    (during,) = (metrics for event, step, metrics in ranks[0]["events"] if (event, step) == ("evaluate", 4))
+    assert during["eval_held_samples"] == len(HELD_OUT)
+
+
+@thorough
+@pytest.mark.parametrize(
+    ("launcher", "flags"), [("local", ""), ("local", "--pipeline pipedream"), ("threads", "--preduce")]
+)
+def test_a_stop_on_the_logging_rank_ends_all_ranks_at_one_step(tmp_path, launcher, flags):
+    ranks = results(tmp_path, "stopped", flags, "--launcher", launcher, ranks=[0] if launcher == "threads" else None)
+    model = exported(tmp_path)
+    expected = plain_metrics(model, HELD_OUT, "eval_") | plain_metrics(model, HELD_OUT, "test_")
+    for rank in ranks:
+        assert rank["steps"] == (ranks[0]["steps"] if flags else 3) < 50_000
+        assert rank["metrics"] == pytest.approx(expected, abs=1e-5)
+        assert [step for event, step, _ in rank["events"] if event == "evaluate"] == [rank["steps"]]
+        assert_predicts(rank["predictions"], model, HELD_OUT)
+
+
 @thorough
 def test_outputs_of_early_stages_are_predicted_too(tmp_path):
     with torch.no_grad():

@@ -9,7 +9,7 @@ from typing_extensions import override
 
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import flag
-from pipeline.core.options.value_parsers import duration_s, parse_interval
+from pipeline.core.options.value_parsers import duration_s, parse_interval, parse_trackers
 from pipeline.errors import UserError
 
 DEFAULT_GRACE_S = 25.0  # Slurm and Kubernetes send SIGKILL 30 s after SIGTERM
@@ -88,6 +88,9 @@ class LoggingConfig(Config):
     runs: str = flag("runs", "directory of the TensorBoard runs", metavar="DIR")
     metrics: str | None = flag(
         None, "write metrics as JSON lines: one per logging window, epoch and validation", metavar="FILE"
+    )
+    report_to: tuple[str, ...] | None = flag(
+        None, "also send metrics to wandb, mlflow or both", convert=parse_trackers, metavar="NAME,NAME"
     )
     out: str = flag("out", "directory for the summary, timeline, loss curve and Chrome trace", metavar="DIR")
     trace_steps: int = flag(4, "number of final steps shown in the timeline", ge=1)

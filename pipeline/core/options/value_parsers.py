@@ -53,6 +53,21 @@ def parse_batch_size(text: str) -> int | tuple[int, ...]:
     return sizes if len(sizes) > 1 else sizes[0]
 
 
+def parse_bool(text: str) -> bool:
+    """Parse 'true' or 'false', in any case."""
+    if text.lower() not in ("true", "false"):
+        raise UserError(f"--greater-is-better {text}: expected true or false")
+    return text.lower() == "true"
+
+
+def parse_trackers(text: str) -> tuple[str, ...]:
+    """Parse names such as 'wandb,mlflow'. TensorBoard is always written, so it may be named but is left out."""
+    names = [name for name in dict.fromkeys(text.split(",")) if name not in ("none", "tensorboard")]
+    if not set(names) <= {"wandb", "mlflow"}:
+        raise UserError(f"--report-to {text}: choose from wandb, mlflow, tensorboard and none, joined by commas")
+    return tuple(names)
+
+
 def parse_milestones(text: str) -> tuple[int, ...]:
     """Parse epochs such as '30,60,90'."""
     try:

@@ -15,6 +15,7 @@ from typing_extensions import override
 
 from pipeline.core.startup import report_progress
 from pipeline.models.boundary import Tensors
+from pipeline.models.criterion import INPUT_TOKENS
 from pipeline.models.forward_code import may_unfreeze_others
 from pipeline.models.modes import enter_training_mode, saved_modes
 from pipeline.models.origins import Loaded, finish_loading
@@ -28,7 +29,7 @@ from pipeline.models.replay.outputs import active_recorder, with_recording
 from pipeline.models.replay.plan import EXTRA_STATE, Plan
 from pipeline.models.replay.redirect import GpuRedirect
 from pipeline.models.replay.released import Released, give_value, release
-from pipeline.models.replay.run import Run, outputs_of, run_trial, run_whole
+from pipeline.models.replay.run import Run, count_tokens, outputs_of, run_trial, run_whole
 from pipeline.models.replay.shell import ModuleTree, Shell
 from pipeline.models.replay.trial import CPU, Conditions, trial_of, without_collectives
 from pipeline.models.replay.units import copy_modules, has_extra_state, held_tensors
@@ -386,6 +387,18 @@ class Segment:
                     return outputs_of(loss(instance.model, batch), instance.plan)
                 return outputs_of(run_whole(instance, loss, batch, seeds, self._compute), instance.plan)
             return Run(self._shell, instance.plan, self._blocks, seeds)(recipe.batches, recipe.loss, inputs)
+
+    def token_sums(self, inputs: Tensors) -> dict[str, Tensor]:
+        """Return the number of tokens in a micro-batch as a sum for the log; {} if the example has none."""
+        if not self._has_tokens:
+            return {}
+        tokens = count_tokens(self.instance.recipe.batches, inputs, is_first=self._blocks.start == 0)
+        return {INPUT_TOKENS: torch.zeros((), dtype=torch.int64, device=self._device) if tokens is None else tokens}
+
+    @cached_property
+    def _has_tokens(self) -> bool:
+        batches = self.instance.recipe.batches
+        return count_tokens(batches, batches.example, is_first=True) is not None
 
     def _redirect(self) -> AbstractContextManager[Any]:
         is_needed = self._device.type == "cuda" and self.instance.plan.named_gpus - {self._device.index}

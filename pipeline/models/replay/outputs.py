@@ -51,13 +51,13 @@ class Labels:
     def of(self, batch: Any) -> Any:
         """Return the labels of a batch that has them: one value, a tuple of several, or None if the loss needs none."""
         if isinstance(batch, Mapping):
-            return from_inputs(tuple(batch[name] for name in self.names)) if self.names else None
+            return from_inputs(tuple(batch.get(name) for name in self.names)) if self.names else None
         return batch[-1] if self._length > 1 else None
 
     def are_missing(self, batch: Any) -> bool:
         """Return whether a batch lacks what the loss needs."""
         if isinstance(batch, Mapping):
-            return any(batch.get(name) is None for name in self.names or self._keys)
+            return (all if self.names else any)(batch.get(name) is None for name in self.names or self._keys)
         return isinstance(batch, tuple | list) and len(batch) < self._length
 
     def filled(self, batch: Any) -> Any:
@@ -98,6 +98,7 @@ class OutputRecorder:
         self,
         labels: Labels | None,
         *,
+        device: torch.device | str = "cpu",
         metrics: Sequence[str] = (),
         preprocess: Preprocess | None = None,
         ignored: Collection[str] | None = None,
@@ -107,6 +108,7 @@ class OutputRecorder:
         self._labels, self._metrics, self._preprocess = labels, metrics, preprocess
         self._ignored, self._function, self._keeps = ignored, function, keeps
         self._newest: tuple[list[Any], Any] = [], None  # the outputs, if the model was called, and the labels
+        self._device = device
         self._parts: list[tuple[Any, Any]] = []
         self.has_loss = True
         self.error: Exception | None = None
@@ -134,7 +136,7 @@ class OutputRecorder:
             self._newest = [self._kept(model, each) for each in outputs], labels
             return result
         self.has_loss = False
-        return torch.zeros((), device="cpu"), dict.fromkeys(self._metrics, 0.0)
+        return torch.zeros((), device=self._device), dict.fromkeys(self._metrics, 0.0)
 
     def _kept(self, model: nn.Module, output: Any) -> Any:
         """Return a model's result without its loss and its cache: one value, a tuple of several, or None."""

@@ -7,6 +7,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +43,7 @@ RANDOM = frozenset(
     exponential_ multinomial poisson dropout
     """.split()  # noqa: SIM905
 )
+TOKEN_KEYS = ("input_ids", "tokens", "idx", "x", "0")  # of token ids in a batch; "0" is the input of a pair
 _HOOKING = frozenset({"register_hook", "retain_grad"})  # the unit's own stage has done that
 _TORCH = str(Path(torch.__file__).parent)
 _HERE = str(Path(__file__).parent)
@@ -94,6 +96,25 @@ def count_data_tensors(plan: Plan, outputs: Tensors) -> int:
     _, numbers, _, (_, _, everywhere) = from_host_data(outputs[0])
     first_results = everywhere.count(False) + len(plan.shared_buffers)  # see `Run._inputs`
     return 1 + sum(everywhere) + sum(1 for number in numbers if number < first_results)
+
+
+def count_tokens(batches: BatchFormat, inputs: Tensors, *, is_first: bool) -> Tensor | None:
+    """Return the number of token ids in a stage's inputs, without those that an attention mask hides; None if none."""
+    if is_first:
+        _, paths, tensors = batches.parse(inputs)
+    else:
+        _, paths, everywhere = from_host_data(inputs[0])[3]
+        paths, tensors = list(compress(paths, everywhere)), inputs[1:]
+    found = {path.strip("[]'."): each for path, each in zip(paths, tensors, strict=False) if travels_everywhere(each)}
+    ids = next((found[key] for key in TOKEN_KEYS if key in found and found[key].dim() > 1), None)
+    if ids is None:
+        return None
+    mask = found.get("attention_mask")
+    return (
+        ids.new_full((), ids.numel(), dtype=torch.int64)
+        if mask is None or mask.shape != ids.shape
+        else mask.count_nonzero()
+    )
 
 
 class Run(TorchFunctionMode):

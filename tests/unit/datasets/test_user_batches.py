@@ -15,6 +15,7 @@ from torch.utils.data import IterableDataset
 from pipeline.cluster.world import join_world
 from pipeline.data.sampler import ENDLESS
 from pipeline.datasets import streams
+from pipeline.datasets.base import Splits
 from pipeline.datasets.streams import StreamReader
 from pipeline.datasets.user_batches import prepare_data
 from pipeline.errors import UserError
@@ -29,6 +30,10 @@ from tests.helpers.tiny_task import ROOT, tiny_settings, without_plots
 X = torch.randn(24, 6, generator=torch.Generator().manual_seed(0))
 Y = torch.arange(24) % 3
 KEYS = [(0, 1), (0, 2)]
+
+
+def splits_of(data):
+    return Splits(data.split(data.train), data.split(data.held_out["val"]) if data.held_out else None)
 
 
 def net():
@@ -54,8 +59,10 @@ def trained(folder, model, data, *, given=None, **options):
     given, file = given or {}, folder / "weights.safetensors"
     plain = {"momentum": 0.0, "weight_decay": 0.0, "lr_schedule": "constant", "warmup_epochs": 0.0, "epochs": 1}
     settings = tiny_settings(folder, **plain | {"learning_rate": 0.1, "export": str(file)} | options)
-    prepared = prepare_data(model, data, **given)
-    splits = prepared.splits()
+    given = dict(given or {})
+    given["held_out"] = {"val": given.pop("val", None)}
+    prepared = prepare_data(model, data, **given
+    splits = splits_of(prepared)
     blocks = cut(copy.deepcopy(model), prepared.example, loss=given.get("loss"))
     task = Task(model=blocks, criterion=WeightedMean(uneven=prepared.uneven), train=splits.train, val=splits.val)
     with without_plots():
@@ -122,7 +129,7 @@ def test_the_default_cross_entropy_is_weighted_by_the_labels_that_are_not_ignore
 )
 def test_tokens_are_counted_as_the_model_counts_them(make, expected):
     data = prepare_data(make(), [{"input_ids": [5, 6, 7, 8], "labels": [5, 6, 7, -100]}] * 4)
-    assert data.splits().train.targets.together(KEYS)[0].sum() == expected
+    assert splits_of(data).train.targets.together(KEYS)[0].sum() == expected
 
 
 @pytest.mark.parametrize("seed", [None, 3])
@@ -135,7 +142,7 @@ def test_the_first_and_the_last_stage_see_the_same_random_masks(seed):
     tokenizer = BertTokenizer(vocab={word: number for number, word in enumerate(words)})
     rows = Dataset.from_list([{"input_ids": list(range(5, 40 + length)), "text": "a"} for length in range(8)])
     collate = DataCollatorForLanguageModeling(tokenizer, mlm_probability=0.5, seed=seed)
-    first, last = (prepare_data(FAMILIES["bert"].model(), rows, collate=collate).splits().train for _ in range(2))
+    first, last = (splits_of(prepare_data(FAMILIES["bert"].model(), rows, collate=collate)).train for _ in range(2))
     labels = [first.inputs.together([(epoch, 1), (epoch, 2)])[-1] for epoch in range(4)]
     weights = [last.targets.together([(epoch, 1), (epoch, 2)])[0].sum() for epoch in (3, 2, 1, 0)]
     assert [(each != -100).sum() for each in labels] == weights[::-1]
@@ -146,7 +153,7 @@ def test_non_deterministic_count_function_is_rejected():
     numbers = count()
     data = prepare_data(net(), (X, Y), count=lambda batch: next(numbers))
     with pytest.raises(UserError, match="another number of counted labels each time"):
-        data.splits()
+        splits_of(data)
 
 
 @pytest.mark.parametrize(
@@ -168,12 +175,12 @@ def test_unusable_data_are_refused(data, message):
 
 def test_single_samples_may_differ_in_shape():
     rows = [(torch.ones(size), 0) for size in (3, 4)]
-    assert prepare_data(net(), rows, microbatch_size=1).splits().train.inputs.together([(0, 1)])[0].shape == (1, 4)
+    assert splits_of(prepare_data(net(), rows, microbatch_size=1)).train.inputs.together([(0, 1)])[0].shape == (1, 4)
 
 
 def test_fingerprint_depends_on_the_samples_rather_than_their_loss_weights():
     def of(rows):
-        return fingerprint(prepare_data(net(), (rows,), loss=lambda model, batch: None).splits().train)
+        return fingerprint(splits_of(prepare_data(net(), (rows,), loss=lambda model, batch: None)).train)
 
     assert same_labels(of(X), of(X.clone()))
     assert not same_labels(of(X), of(X.flip(0)))

@@ -1,0 +1,60 @@
+"""Config of validation within an epoch, the best checkpoint, and early stopping; the names are those of Trainer."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from pipeline.core.config.base import Config
+from pipeline.core.options.flags import flag
+from pipeline.core.options.value_parsers import parse_bool
+from pipeline.errors import UserError
+
+
+@dataclass(frozen=True, kw_only=True)
+class EvaluationConfig(Config):
+    """When to validate, and what follows from the result."""
+
+    eval_steps: float | None = flag(
+        None,
+        "validate every N optimiser steps instead of after epochs; below 1: that fraction of the run",
+        group="validation",
+        metavar="N",
+        gt=0,
+    )
+    metric_for_best_model: str | None = flag(
+        None, "save and keep the checkpoint with the best value of this metric, such as loss or eval_f1"
+    )
+    greater_is_better: bool | None = flag(
+        None,
+        "whether that metric is to rise (default: unless its name ends in loss)",
+        convert=parse_bool,
+        metavar="BOOL",
+        const="true",
+    )
+    load_best_model_at_end: bool = flag(False, "end with the weights of the best checkpoint; needs --checkpoint")
+    early_stopping_patience: int | None = flag(None, "stop after N validations in a row without an improvement", ge=1)
+    early_stopping_threshold: float = flag(0.0, "the change that an improvement must exceed, for early stopping", ge=0)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.eval_steps is not None and self.eval_steps > 1 and self.eval_steps % 1:
+            raise UserError(f"--eval-steps {self.eval_steps:g}: expected a whole number, or a fraction below 1")
+        if self.early_stopping_threshold and self.early_stopping_patience is None:
+            raise UserError("--early-stopping-threshold has no effect by itself; also give --early-stopping-patience")
+
+    @property
+    def keeps_best(self) -> bool:
+        """Whether the best validation gets a checkpoint, if any are written."""
+        return self.metric_for_best_model is not None or self.load_best_model_at_end
+
+    @property
+    def maximises(self) -> bool:
+        """Whether a greater value of the metric is better."""
+        by_name = not (self.metric_for_best_model or "loss").endswith("loss")
+        return by_name if self.greater_is_better is None else self.greater_is_better
+
+    @property
+    def validation_options(self) -> list[str]:
+        """The fields that were given and need validation."""
+        names = ("eval_steps", "metric_for_best_model", "load_best_model_at_end", "early_stopping_patience")
+        return [name for name in names if getattr(self, name)]

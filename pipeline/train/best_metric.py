@@ -1,0 +1,76 @@
+"""Follow one validation metric, for the best checkpoint and for early stopping. The rules are those of Trainer."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from numbers import Real
+from typing import Any, NamedTuple
+
+from pipeline.core.config.evaluation import EvaluationConfig
+from pipeline.errors import UserError
+
+REMEMBERED = 8  # improvements; an earlier one stands in if the best one's checkpoint could not be written
+
+
+class BestMetric(NamedTuple):
+    """The course of the metric so far.
+
+    Attributes:
+        improvements: (step, value, all metrics) of the last validations that were the best so far, the best first.
+        reference, waited: the best value of the periodic validations, and how many have not improved on it since. The
+            extra one at the end of a run is left out, so that a run which is extended stops where a long one does.
+    """
+
+    improvements: tuple[tuple[int, float, dict[str, Any]], ...] = ()
+    reference: float | None = None
+    waited: int = 0
+
+    @property
+    def step(self) -> int | None:
+        return self.improvements[0][0] if self.improvements else None
+
+    @property
+    def value(self) -> float | None:
+        return self.improvements[0][1] if self.improvements else None
+
+    def after(
+        self, step: int, value: float, metrics: dict[str, Any], config: EvaluationConfig, *, periodic: bool
+    ) -> BestMetric:
+        """Return the state after one more validation.
+
+        >>> best, config = BestMetric(), EvaluationConfig(early_stopping_patience=2, early_stopping_threshold=0.1)
+        >>> for step, loss in enumerate([2.0, 1.0, 0.95, math.nan]):
+        ...     best = best.after(step, loss, {}, config, periodic=True)
+        >>> best.step, best.value, best.waited
+        (2, 0.95, 2)
+        """
+
+        def gain(before: float | None) -> float:
+            sign = 1 if config.maximises else -1
+            return sign * value - (-math.inf if before is None else sign * before)
+
+        best = self
+        if gain(self.value) > 0:
+            best = self._replace(improvements=((step, value, metrics), *self.improvements)[:REMEMBERED])
+        if not periodic:
+            return best
+        waited = 0 if gain(self.reference) > config.early_stopping_threshold else self.waited + 1
+        return best._replace(reference=value if gain(self.reference) > 0 else self.reference, waited=waited)
+
+
+def metric_key(name: str | None, first_set: str) -> str:
+    """Return the key of --metric-for-best-model among the metrics; by default the loss of the first validation set.
+
+    >>> metric_key("f1", ""), metric_key("eval_a_f1", "a"), metric_key(None, "a")
+    ('eval_f1', 'eval_a_f1', 'eval_a_loss')
+    """
+    return "eval_" + (name or f"{first_set}_loss".lstrip("_")).removeprefix("eval_")
+
+
+def metric_value(metrics: Mapping[str, Any], key: str) -> float:
+    """Return a metric, or raise `UserError` if it is absent or not a number."""
+    if not isinstance(metrics.get(key), Real):
+        numbers = ", ".join(name for name, value in metrics.items() if isinstance(value, Real))
+        raise UserError(f"--metric-for-best-model: the validation has no number named {key}; choose from {numbers}")
+    return float(metrics[key])

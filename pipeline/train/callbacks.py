@@ -1,0 +1,123 @@
+"""The callbacks of `heturun.fit`, which have the interface of transformers' `TrainerCallback`."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from pipeline.errors import UserError
+from pipeline.stage.json_state import decode, encode
+
+EVENTS = ("on_train_begin", "on_log", "on_evaluate", "on_save", "on_train_end")
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainerState:
+    """What a callback is told of the run.
+
+    Attributes:
+        epoch: the epochs done, with the fraction of the current one.
+        best_metric, best_global_step, best_model_checkpoint: in `on_evaluate`, of the validations before this one.
+        is_world_process_zero: whether this is the rank that logs.
+        log_history: what `on_log` has been given on this rank since the job began, each with its `step`.
+    """
+
+    global_step: int
+    max_steps: int
+    epoch: float
+    best_metric: float | None
+    best_global_step: int | None
+    best_model_checkpoint: str | None
+    is_world_process_zero: bool
+    is_local_process_zero: bool
+    log_history: list[dict[str, Any]]
+
+
+@dataclass(slots=True)
+class TrainerControl:
+    """What a callback may ask for, on any rank; all ranks then do it together."""
+
+    should_training_stop: bool = False
+    should_save: bool = False
+
+
+def events_of(callback: Any) -> set[str]:
+    """Return the events that a callback handles, apart from the empty methods of `TrainerCallback`."""
+    methods = {name: getattr(callback, name) for name in dir(callback) if name.startswith("on_")}
+    return {
+        name
+        for name, method in methods.items()
+        if callable(method) and getattr(method, "__qualname__", "") != f"TrainerCallback.{name}"
+    }
+
+
+def handles(callbacks: Sequence[Any], event: str) -> bool:
+    """Return whether any callback handles an event."""
+    return any(event in events_of(each) for each in callbacks)
+
+
+def checked_callbacks(callbacks: Any) -> tuple[Any, ...]:
+    """Return the callbacks as objects; a class is called without arguments.
+
+    Raises:
+        UserError: one handles no event, or an event that would never come, or has state that cannot be stored.
+    """
+    if not isinstance(callbacks, list | tuple | None):
+        raise UserError(f"callbacks is a {type(callbacks).__name__}; give a list, as in callbacks=[MyCallback()]")
+    found = tuple(each() if isinstance(each, type) else each for each in callbacks or ())
+    for callback in found:
+        events, name = events_of(callback), type(callback).__name__
+        if others := sorted(events - set(EVENTS)):
+            raise UserError(
+                f"the callback {name} has {', '.join(others)}, but fit calls only {', '.join(EVENTS)}; use "
+                "heturun.Trainer, or a loop of your own with heturun.Pipeline"
+            )
+        if not events:
+            raise UserError(f"a callback is a {name}; give an object with some of the methods {', '.join(EVENTS)}")
+    states_of(found)
+    return found
+
+
+def call(
+    callbacks: Sequence[Any], event: str, args: Any, state: TrainerState, control: TrainerControl, **more: Any
+) -> None:
+    """Call each callback's method for an event, with those of `more` that it takes."""
+    for method in filter(None, (getattr(each, event, None) for each in callbacks)):
+        parameters = inspect.signature(method).parameters
+        takes_all = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
+        returned = method(args, state, control, **{k: v for k, v in more.items() if takes_all or k in parameters})
+        control.should_training_stop |= getattr(returned, "should_training_stop", False)
+        control.should_save |= getattr(returned, "should_save", False)
+
+
+def states_of(callbacks: Sequence[Any]) -> list[list[Any]]:
+    """Return [class name, JSON state] of the callbacks that have a state; raises `UserError` if it cannot be stored."""
+    states = []
+    for callback in callbacks:
+        name, state = type(callback).__name__, _state_of(callback)
+        try:
+            states += [] if state is None else [[name, encode(state, strict=True)]]
+        except TypeError as error:
+            raise UserError(f"the state of the callback {name}: {error}; return numbers, text or tensors") from None
+    return states
+
+
+def _state_of(callback: Any) -> Any:
+    if hasattr(callback, "state_dict") and hasattr(callback, "load_state_dict"):
+        return callback.state_dict()
+    exported = getattr(callback, "state", None)  # transformers' ExportableState
+    return exported().get("attributes") if inspect.ismethod(exported) else None
+
+
+def load_states(callbacks: Sequence[Any], states: Sequence[Sequence[Any]]) -> None:
+    """Give each state of `states_of` to the next callback of its class, if there is one."""
+    waiting = list(callbacks)
+    for name, state in states:
+        index = next((n for n, each in enumerate(waiting) if type(each).__name__ == name), None)
+        callback = None if index is None else waiting.pop(index)
+        if hasattr(callback, "load_state_dict"):
+            callback.load_state_dict(decode(state))  # type: ignore[union-attr]
+        elif _state_of(callback) is not None:
+            vars(callback).update(decode(state))

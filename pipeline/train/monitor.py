@@ -1,0 +1,212 @@
+"""What follows a run's metrics: the best checkpoint, early stopping, callbacks and experiment trackers.
+
+    progress line ──► on the logging rank:  trackers, on_log
+    validation ─────► the same, then on all ranks:  on_evaluate, best metric ──► `agree`: stop? save?
+    checkpoint ─────► on all ranks:  on_save ──► `agree`
+
+All ranks get the same validation metrics, and so agree on the best one. What callbacks ask for is put to a vote.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from torch import Tensor
+
+from pipeline.checkpointing.directory import find_step
+from pipeline.models.replay.cut import CutModel
+from pipeline.replicas.collectives import Collectives
+from pipeline.report.trackers import Trackers
+from pipeline.stage.json_state import decode, encode
+from pipeline.train import callbacks
+from pipeline.train.best_metric import BestMetric, metric_key, metric_value
+from pipeline.train.callbacks import TrainerControl, TrainerState
+from pipeline.train.plan import RunPlan, Task
+from pipeline.train.stateful import ValuesOnly
+
+RENAMED = {"lr": "learning_rate", "samples_per_s": "samples_per_second", "tokens_per_s": "tokens_per_second"}
+
+
+class Monitor(ValuesOnly):
+    """One rank's part in that, and a `Stateful`.
+
+    Attributes:
+        metrics: of the last validation, or of the best one once its weights are loaded.
+        control: what this rank's callbacks have asked for.
+    """
+
+    name, shared = "evaluation", True
+
+    def __init__(self, plan: RunPlan, task: Task, collectives: Collectives) -> None:
+        self._settings, self._schedule, self._collectives = plan.settings, plan.step_schedule, collectives
+        self._directories = [Path(plan.settings.checkpoint)] if plan.settings.checkpoint else []
+        self._directories += [] if plan.resume is None else [Path(plan.resume.folder).parent]
+        self._callbacks = task.evaluation.callbacks
+        self._model = task.model.recipe.template if isinstance(task.model, CutModel) else task.model
+        self._key = metric_key(plan.settings.metric_for_best_model, next(iter(task.validation_sets), ""))
+        self._rule = [self._key, plan.settings.maximises, plan.settings.keeps_best]  # another one begins anew
+        self.best, self.metrics, self.control = BestMetric(), dict[str, Any](), TrainerControl()
+        self._states: list[list[Any]] = []  # of the callbacks, as the last stage had them at the last sync point
+        self._is_new_best = False
+        self._history: list[dict[str, Any]] = []
+        self._run = ""  # the id of the run in the trackers
+        self._trackers: Trackers | None = None
+
+    # --- events; unless noted, all ranks call each
+
+    def begin(self, batches: int) -> None:
+        """Start or resume after `batches` batches."""
+        self.name_run()
+        self._call("on_train_begin", batches)
+
+    def name_run(self) -> None:
+        """Give the trackers' run an id, unless the checkpoint has one. Elastic replicas copy the first one's."""
+        if self._settings.report_to:
+            self._run = self._collectives.from_last_stage(self._run or secrets.token_hex(8))
+
+    def log_window(self, batches: int, values: Mapping[str, Any]) -> None:
+        """Take the values of a progress line; called on last stages alone."""
+        self.log(batches, {RENAMED.get(name, name): each for name, each in values.items() if name != "samples"})
+
+    def log(self, batches: int, logs: Mapping[str, Any]) -> None:
+        """Pass values to the trackers and to `on_log`, if this is the logging rank."""
+        if not self._is_logging_rank():
+            return
+        step, logs = self._schedule.updates_after(batches), {**logs, "epoch": self._epochs(batches)}
+        if self._settings.report_to:
+            self._trackers = self._trackers or Trackers(self._settings, self._run)
+            self._trackers.log(step, logs)
+        if self._callbacks:
+            self._history.append({**logs, "step": step})
+            self._call("on_log", batches, logs=logs)
+
+    def check(self, metrics: Mapping[str, Any]) -> None:
+        """Raise `UserError` unless a validation's metrics have the one that is followed."""
+        metric_value(metrics, self._key)
+
+    def evaluated(self, batches: int, metrics: dict[str, Any]) -> None:
+        """Take the metrics of a validation."""
+        self.metrics, step = metrics, self._schedule.updates_after(batches)
+        self.log(batches, metrics)
+        self._call("on_evaluate", batches, metrics=dict(metrics))
+        value, periodic = metric_value(metrics, self._key), self._schedule.validation_due(batches)
+        self.best = self.best.after(step, value, metrics, self._settings, periodic=periodic)
+        self._is_new_best = self._settings.keeps_best and self.best.step == step
+
+    @property
+    def is_out_of_patience(self) -> bool:
+        """Whether --early-stopping-patience ends the run."""
+        patience = self._settings.early_stopping_patience
+        return patience is not None and self.best.waited >= patience
+
+    def has_request(self) -> bool:
+        """Return whether this rank waits for a sync point, to stop or save; safe to call from any thread."""
+        return self.control.should_training_stop or self.control.should_save
+
+    def agree(self, before: TrainerControl) -> TrainerControl:
+        """Return what was agreed `before`, with what the metric demands and any rank has asked for since."""
+        own, collectives = replace(self.control), self._collectives
+        self.control.should_training_stop = self.control.should_save = False
+        if self._callbacks:
+            votes = {"stop": float(own.should_training_stop), "save": float(own.should_save)}
+            votes = collectives.sum_over_all(votes)  # the stages of a pipeline that is lost meanwhile may differ
+            votes, self._states = collectives.from_last_stage([votes, callbacks.states_of(self._callbacks)])
+            own = TrainerControl(bool(votes["stop"]), bool(votes["save"]))
+        saves, self._is_new_best = before.should_save or own.should_save or self._is_new_best, False
+        return TrainerControl(before.should_training_stop or own.should_training_stop or self.is_out_of_patience, saves)
+
+    def describe_stop(self, batches: int) -> str:
+        """Return the line that says why the run ends early."""
+        why = f"{self._key} has not improved in {self.best.waited} validation(s)"
+        why = why if self.is_out_of_patience else "a callback has asked for it"
+        return f"stopping after {self._schedule.updates_after(batches)} steps: {why}"
+
+    @property
+    def awaits_checkpoints(self) -> bool:
+        """Whether a checkpoint must be complete before training goes on."""
+        return callbacks.handles(self._callbacks, "on_save")
+
+    def saved(self, batches: int, before: TrainerControl) -> TrainerControl:
+        """Tell the callbacks of the checkpoint after `batches` batches, if it was written; then `agree`."""
+        if not self.awaits_checkpoints or self._settings.checkpoint is None:
+            return before
+        self._collectives.barrier()
+        found = find_step(Path(self._settings.checkpoint), self._schedule.updates_after(batches))
+        if found is not None:
+            self._call("on_save", batches, checkpoint=str(found))
+        return self.agree(before)
+
+    def end(self, batches: int) -> None:
+        """End the run after `batches` batches."""
+        self._call("on_train_end", batches)
+
+    def close(self) -> None:
+        """Let the trackers write what is left; needs no other rank."""
+        trackers, self._trackers = self._trackers, None
+        if trackers is not None:
+            trackers.close()
+
+    def _is_logging_rank(self) -> bool:
+        return self._collectives.world.is_last_stage and self._collectives.is_logging_rank()
+
+    def _epochs(self, batches: int) -> float:
+        return batches / self._schedule.batches_per_epoch
+
+    def _call(self, event: str, batches: int, **more: Any) -> None:
+        settings, logs = self._settings, self._is_logging_rank()
+        if not self._callbacks or (self._collectives.world.identity.threads and not logs):  # threads share callbacks
+            return
+        of_trainer = {
+            "metric_for_best_model": settings.metric_for_best_model or self._key,
+            "greater_is_better": settings.maximises,
+            "eval_strategy": "steps" if settings.eval_steps else "epoch" if self._schedule.validate_every else "no",
+            "output_dir": settings.checkpoint,
+        }
+        checkpoint = self.best_checkpoint()
+        state = TrainerState(
+            global_step=self._schedule.updates_after(batches),
+            max_steps=self._schedule.total_updates,
+            epoch=self._epochs(batches),
+            best_metric=self.best.value,
+            best_global_step=self.best.step,
+            best_model_checkpoint=checkpoint[0] if checkpoint else None,
+            is_world_process_zero=logs,
+            is_local_process_zero=logs,
+            log_history=self._history,
+        )
+        args = SimpleNamespace(**vars(settings) | of_trainer)
+        callbacks.call(self._callbacks, event, args, state, self.control, model=self._model, **more)
+
+    # --- the best checkpoint
+
+    def best_steps(self) -> tuple[int, ...]:
+        """Return the steps of the improvements whose checkpoints are wanted, the best first."""
+        return tuple(step for step, *_ in self.best.improvements) if self._settings.keeps_best else ()
+
+    def best_checkpoint(self) -> tuple[str, int] | None:
+        """Return the best checkpoint that exists, and its step; needs no other rank."""
+        found = ((find_step(directory, step), step) for step in self.best_steps() for directory in self._directories)
+        return next(((str(path), step) for path, step in found if path is not None), None)
+
+    def loaded(self, step: int) -> None:
+        """Note that the weights are those of the improvement at `step` again."""
+        self.metrics = next(metrics for at, _, metrics in self.best.improvements if at == step)
+
+    # --- state
+
+    def values(self) -> dict[str, Any]:
+        followed = {"rule": self._rule, "best": encode(tuple(self.best)), "metrics": encode(self.metrics)}
+        found = {**(followed if self.metrics else {}), "callbacks": self._states, "run": self._run}
+        return {name: value for name, value in found.items() if value}
+
+    def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
+        self.best = BestMetric(*decode(values["best"])) if values.get("rule") == self._rule else BestMetric()
+        self.metrics = {} if self._settings.evaluate else decode(values.get("metrics")) or {}
+        self._run = values.get("run", self._run)
+        self._states = values.get("callbacks", [])
+        callbacks.load_states(self._callbacks, self._states)
