@@ -59,9 +59,9 @@ def trained(folder, model, data, *, given=None, **options):
     given, file = given or {}, folder / "weights.safetensors"
     plain = {"momentum": 0.0, "weight_decay": 0.0, "lr_schedule": "constant", "warmup_epochs": 0.0, "epochs": 1}
     settings = tiny_settings(folder, **plain | {"learning_rate": 0.1, "export": str(file)} | options)
-    given = dict(given or {})
+    given = dict(given)
     given["held_out"] = {"val": given.pop("val", None)}
-    prepared = prepare_data(model, data, **given
+    prepared = prepare_data(model, data, **given)
     splits = splits_of(prepared)
     blocks = cut(copy.deepcopy(model), prepared.example, loss=given.get("loss"))
     task = Task(model=blocks, criterion=WeightedMean(uneven=prepared.uneven), train=splits.train, val=splits.val)
