@@ -115,9 +115,13 @@ def train(size: str, folder: Path) -> None:
 def plan(size: str, folder: Path) -> None:
     (folder / "cards.yml").write_text(json.dumps({"nodes": [CARDS]}))
     flags = ("--batch-size", str(STAGES), "--microbatches", str(STAGES))
-    run("dry run", "-w", str(STAGES), "--dry-run", *SCRIPT, "--placement", f"{STAGES}x1", size=size, folder=folder)
+    dry_run = ("-w", str(STAGES), "--dry-run", *SCRIPT, "--placement", f"{STAGES}x1", "--no-memory-check")
+    layers = SIZES[size][0][2] // STAGES
+    partition = f"{layers + 1},{layers},{layers},{layers + 2}"  # with the embeddings, the norm and the head
+    run("dry run with a partition", *dry_run, "--partition", partition, size=size, folder=folder)
     run("profile", "profile", "--out", "profile.json", "--", *SCRIPT, "--timeout", "7200", size=size, folder=folder)
     run("plan", "plan", "-c", "cards.yml", "--profile", "profile.json", "--", *SCRIPT, *flags, size=size, folder=folder)
+    run("dry run", *dry_run, size=size, folder=folder)
 
 
 def main() -> None:

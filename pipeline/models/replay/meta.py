@@ -19,7 +19,7 @@ from pipeline.errors import UserError
 from pipeline.models.global_rng import seeded
 from pipeline.models.origins import StoredTensor
 from pipeline.models.replay.adapters import adapters_of
-from pipeline.models.replay.released import give_value
+from pipeline.models.replay.released import Released, give_value
 from pipeline.models.replay.units import copy_modules, held_tensors
 
 Stored = Mapping[str, StoredTensor]  # by name in the model
@@ -38,6 +38,10 @@ def fill_buffers(model: nn.Module, stored: Stored) -> None:
     """
     tensors = list(held_tensors(model))
     done = {id(tensor) for name, tensor in tensors if name in stored}
+    for name, tensor in (each for each in tensors if isinstance(each[1], Released)):  # by an earlier run
+        if isinstance(tensor, nn.Parameter) and id(tensor) not in done:
+            raise UserError(f"{name} was trained on another stage, and `init` does not have it; build the model again")
+        give_value(tensor, torch.empty(tensor.shape, dtype=tensor.dtype, device="meta"))
     done |= {id(each) for adapter in adapters_of(model) for each in adapter.parameters.values()}
     values = [
         (each, stored[name].value()) for name, each in tensors if name in stored and not isinstance(each, nn.Parameter)

@@ -15,6 +15,7 @@ import heturun
 from pipeline.checkpointing import dcp
 from pipeline.checkpointing.directory import checkpoints, run_of
 from pipeline.errors import UserError
+from pipeline.models.replay.released import release
 
 DATA = (torch.randn(8, 4, generator=torch.Generator().manual_seed(0)), torch.arange(8) % 3)
 SGD = {"optimizer": "sgd", "learning_rate": 0.5, "momentum": 0, "lr_schedule": "constant", "microbatches": 1}
@@ -131,6 +132,16 @@ def test_a_resume_may_unfreeze_a_weight_that_was_left_out():
     result = fit(model, 2, resume="saved", checkpoint="saved")
     assert "body.weight" in stored() and not torch.equal(result.weights["body.weight"], plain(0)["body.weight"])
     torch.testing.assert_close(result.weights["head.weight"], plain(2)["head.weight"])
+
+
+def test_a_model_that_holds_one_stage_of_an_earlier_run_starts_again_from_init():
+    model = net("cpu")
+    release(model.body.weight, "body.weight is on stage 0")
+    torch.testing.assert_close(fit(model).weights, plain(1))
+    release(model.body.weight, "body.weight is on stage 0")
+    save_file({"head.bias": torch.zeros(3)}, "part.safetensors")
+    with pytest.raises(UserError, match=r"body\.weight was trained on another stage, .* build the model again"):
+        fit(model, init="part.safetensors")
 
 
 def test_a_loop_that_loads_gets_back_a_frozen_weight_that_it_has_changed():
