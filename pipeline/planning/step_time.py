@@ -115,8 +115,7 @@ class StepTimes:
     def _workers_of(self, block: str, ends: Indices) -> Indices:
         """Return the (partition,) workers that hold a block, given the (stage, partition) ends of the stages."""
         index = next(number for number, each in enumerate(self._blocks[0]) if each.name == block)
-        found: Indices = np.array([self._spec.worker_of(stage) for stage in range(self._spec.stages)])
-        return found[(ends <= index).sum(0)]
+        return np.array([self._spec.worker_of(stage) for stage in (ends <= index).sum(0).tolist()])
 
     def _message_times(self, source: int, to: int) -> Floats:
         """Return the (block,) seconds in which a block's input travels between two workers; only neighbours send."""

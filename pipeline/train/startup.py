@@ -230,9 +230,11 @@ def check_layout(settings: ReplicaConfig, world: World) -> None:
 def describe_run(plan: RunPlan, world: World) -> str:
     """Return the line that describes the run at its start."""
     spec, per_worker = plan.spec, plan.spec.stages_per_worker
+    stages = f"{spec.stages} stage(s)" + (f", {per_worker} per worker" if per_worker > 1 else "")
+    if spec.v_shaped:  # which `fit` may have chosen, so the line begins with the layout that was asked for
+        stages = f"{spec.workers} stage(s), as {spec.stages} virtual stages in a V"
     parts = [
-        f"{world.num_pipelines} pipeline(s) x {spec.stages} stage(s)"
-        + (f", {per_worker} per worker" if per_worker > 1 else ""),
+        f"{world.num_pipelines} pipeline(s) x {stages}",
         f"schedule {plan.schedule.name}",
         f"blocks per stage {','.join(map(str, plan.counts))}",
     ]

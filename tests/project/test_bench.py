@@ -42,7 +42,8 @@ def gpu() -> Any:
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    "name", ["pipeline_throughput.py", "transport.py", "gpu.py", "servers.py", "trace_accuracy.py", "bubble.py"]
+    "name",
+    ["pipeline_throughput.py", "transport.py", "gpu.py", "servers.py", "trace_accuracy.py", "bubble.py", "finetune.py"],
 )
 def test_benchmark_prints_its_usage(name: str) -> None:
     text = run(name, "--help")
