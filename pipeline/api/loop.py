@@ -564,7 +564,7 @@ class Pipeline:
         if key in self._data and self._data[key].is_for(data, collate):
             return self._data[key]
         self._files.note_collator(collate)
-        collator = Collator(collate, self._model if self._loss is None else None)
+        collator = Collator(collate, self._model if self._loss is None else None, self._evaluation.label_names)
         source = BatchSource(data, collator, seed=self.settings.seed, split=split)
         if not len(source):
             raise UserError(f"pipe.{action} was given no samples; give a data set that has some")
@@ -595,6 +595,7 @@ class Pipeline:
             loss=self._loss,
             count=self._count,
             collate=collate,
+            label_names=self._evaluation.label_names,
             seed=self.settings.seed,
             microbatch_size=self.settings.batch_size,
             example=self._example,

@@ -72,6 +72,7 @@ def make_task(
         loss=loss,
         count=count,
         collate=collate,
+        label_names=evaluation.label_names,
         seed=settings.seed,
         microbatch_size=-(-settings.batch_size // settings.num_microbatches),
         example=model.recipe.batches if isinstance(model, CutModel) else example,

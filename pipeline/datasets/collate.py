@@ -34,14 +34,17 @@ class Collator:
     Args:
         collate: the user's function; None stacks the samples and never pads them.
         model: a model that computes its own loss. If it takes `labels`, a column `label` is passed under that name.
+        label_names: further columns to keep.
     """
 
-    def __init__(self, collate: Collate | None, model: nn.Module | None = None) -> None:
+    def __init__(
+        self, collate: Collate | None, model: nn.Module | None = None, label_names: Sequence[str] | None = None
+    ) -> None:
         if collate is not None and not callable(collate):
             raise UserError(f"collate is {collate!r:.60}; give a function from a list of samples to a batch")
         of_transformers = (getattr(collate, "__module__", None) or "").startswith("transformers.")
         self._model, self._columns = model, _columns_taken(model) if of_transformers and model is not None else None
-        self._has_named_columns = False
+        self._label_names, self._has_named_columns = label_names or (), False
         self._drops_text = collate is None or of_transformers
         self._collate = _with_global_generator(collate) if of_transformers else collate
         parameters = () if model is None else inspect.signature(model.forward).parameters
@@ -49,7 +52,7 @@ class Collator:
 
     def with_function(self, collate: Collate | None) -> Collator:
         """Return the collator for a data set that may have a function of its own."""
-        return self if collate is None else Collator(collate, self._model)
+        return self if collate is None else Collator(collate, self._model, self._label_names)
 
     def __call__(self, samples: Sequence[Any], indices: Sequence[int]) -> Any:
         """Return the batch of `samples`, whose `indices` in the data set are named in errors."""
@@ -71,12 +74,14 @@ class Collator:
         row = {key: value for key, value in sample.items() if not _is_text(value)}
         if self._columns is None or not row.keys() & self._columns - _READ_BY_COLLATORS:
             return row
-        if (unused := [key for key in row if key not in self._columns]) and not self._has_named_columns:
+        if (
+            unused := [key for key in row if key not in self._columns and key not in self._label_names]
+        ) and not self._has_named_columns:
             self._has_named_columns = True
             logger.info(
                 f"columns that {type(self._model).__name__} does not take are left out: {', '.join(map(str, unused))}"
             )
-        return {key: value for key, value in row.items() if key in self._columns}
+        return {key: value for key, value in row.items() if key not in unused}
 
 
 def _columns_taken(model: Any) -> frozenset[str] | None:

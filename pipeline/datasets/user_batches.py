@@ -212,6 +212,7 @@ def prepare_data(
     loss: Loss | None = None,
     count: Count | None = None,
     collate: Collate | None = None,
+    label_names: Sequence[str] | None = None,
     seed: int = 0,
     microbatch_size: int = EXAMPLE_SAMPLES,
     example: Any = None,
@@ -228,7 +229,7 @@ def prepare_data(
     Raises:
         UserError: the data are empty, cannot be collated, or have nothing to count.
     """
-    collator = Collator(collate, model if loss is None else None)
+    collator = Collator(collate, model if loss is None else None, label_names)
     train = BatchSource(data, collator, seed=seed)
     others = {name: train.like(each, name) for name, each in (held_out or {}).items() if each is not None}
     for name, source in {"data": train, **others}.items():

@@ -152,6 +152,7 @@ def test_columns_that_the_model_does_not_take_are_dropped_before_collators_of_tr
     assert set(Collator(pad, model)(rows, [0, 1])) == {"input_ids", "attention_mask", "labels"}
     assert set(Collator(hf.default_data_collator, model)(rows[:1], [0])) == {"input_ids", "labels"}
     assert "idx" in Collator(hf.default_data_collator, None)(rows[:1], [0])  # under a loss of the user's
+    assert "idx" in Collator(pad, model, ["labels", "idx"])(rows, [0, 1])
     assert "idx" in Collator(lambda samples: samples[0], model)(rows, [0, 1])
 
 
