@@ -34,8 +34,8 @@ from pipeline.models.tensor_access import tensors_in
 from pipeline.replicas.collectives import StaticCollectives
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
-from pipeline.replicas.last_stages import transfer
 from pipeline.train.interrupts import Decision, decide, signal_votes
+from pipeline.train.last_stages import transfer
 from pipeline.train.plan import AMP
 
 logger = get_logger(__name__, rank_zero_only=True)
