@@ -42,7 +42,7 @@ def token_losses(
                 hidden, weight, labels, linear_bias=bias, reduction="none", ignore_index=ignore_index, options=options
             )
         losses = partial(_losses, ignore_index=ignore_index, label_smoothing=label_smoothing)
-        return _InChunks.apply(hidden, weight, bias, labels, losses, size)  # type: ignore[no-any-return,no-untyped-call]
+        return _InChunks.apply(hidden, weight, bias, labels, losses, size)  # type: ignore[no-any-return]
 
 
 @cache
@@ -64,7 +64,7 @@ class _InChunks(torch.autograd.Function):
     ) -> Tensor:
         ctx.save_for_backward(hidden, weight, bias, labels)
         ctx.losses, ctx.size = losses, size
-        chunks = zip(hidden.split(size), labels.split(size), strict=True)
+        chunks = zip(torch.split(hidden, size), torch.split(labels, size), strict=True)
         return torch.cat([losses(F.linear(rows, weight, bias), wanted) for rows, wanted in chunks])
 
     @staticmethod

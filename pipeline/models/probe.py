@@ -164,6 +164,7 @@ class Probe(TorchFunctionMode):
         with _plainly():
             for tensor in tensors:
                 if is_wrapper(tensor) and id(tensor) in self._originals and tensor.device != self.device:
+                    self._moved.callback(vars(tensor).update, dict(vars(tensor)))  # or a trace would see a change
                     self._moved.callback(set_value, tensor, tensor.detach())
                     set_value(tensor, map_inner(tensor, lambda inner: inner.to(self.device)))
                 if id(tensor) not in self._loaded:

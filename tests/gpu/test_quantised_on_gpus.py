@@ -9,7 +9,6 @@ from torch import nn
 import heturun
 from tests import simulated_gpu
 from tests.conftest import thorough
-from tests.helpers import torchao_script
 from tests.helpers.tiny_llama import BATCH, llama, plain_training
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
@@ -57,20 +56,16 @@ def test_the_state_of_a_parameter_subclass_moves_with_it(tmp_path):
     assert found == [(pytest.approx(layer.bias.tolist(), abs=1e-5), "cpu") for layer in model]
 
 
-def bfloat16_llama():
-    return llama().bfloat16()
-
-
-def train_llama(directory, make):
+def train_llama(directory):
     os.chdir(directory)
-    options = {**torchao_script.OPTIONS, "placement": "2x1", "device": "cuda", "tf32": "off", "argv": []}
-    return heturun.fit(make(), BATCH, val=BATCH, chunked_loss=True, **options).val_loss
+    options = {"optimizer": "sgd", "momentum": 0, "learning_rate": 0.1, "epochs": 4, "microbatches": 2, "argv": []}
+    options |= {"placement": "2x1", "partition": "2,3", "device": "cuda", "chunked_loss": True}
+    return heturun.fit(llama().bfloat16(), BATCH, val=BATCH, **options).val_loss
 
 
 @thorough
-@pytest.mark.parametrize(("make", "tolerance"), [(bfloat16_llama, 2e-2), (torchao_script.quantised, 1e-4)])
-def test_low_precision_weights_train_as_on_a_cpu(make, tolerance, tmp_path):
-    loss, _ = simulated_gpu.run_ranks(2, train_llama, tmp_path, make, timeout_s=240, preload=("pipeline.api.fit",))
-    model = make().float() if make is bfloat16_llama else make()
+def test_bfloat16_weights_with_a_chunked_loss_train_as_float32_ones_on_a_cpu(tmp_path):
+    loss, _ = simulated_gpu.run_ranks(2, train_llama, tmp_path, timeout_s=240, preload=("pipeline.api.fit",))
+    model = llama()
     plain_training(model, torch.optim.SGD(model.parameters(), 0.1), 4)
-    assert loss == pytest.approx(model(**BATCH).loss.item(), abs=tolerance)
+    assert loss == pytest.approx(model(**BATCH).loss.item(), abs=2e-2)

@@ -34,7 +34,8 @@ def find_head(model: nn.Module) -> nn.Module | None:
     for module in (each for each in model.modules() if hasattr(type(each), "get_output_embeddings")):
         with suppress(Exception):  # some models have the method, and no such layer
             head = module.get_output_embeddings()  # type: ignore[operator]
-            return next(each for each in model.modules() if each is head)
+            found: nn.Module = next(each for each in model.modules() if each is head)
+            return found
     vocabularies = {each.num_embeddings for each in model.modules() if isinstance(each, nn.Embedding)}
     linears = [each for each in model.modules() if isinstance(each, nn.Linear)]
     return next(reversed([each for each in linears if each.out_features in vocabularies] or linears), None)

@@ -85,7 +85,7 @@ def deferring_logits(head: nn.Module | None) -> Iterator[LogitUses]:
             logits.call.compute("the logits are kept after the forward")
 
 
-def _forward(head: nn.Linear, input: Tensor) -> Tensor:
+def _forward(head: Any, input: Tensor) -> Tensor:
     if torch.compiler.is_compiling() or (uses := _USES.get(None)) is None:
         return F.linear(input, head.weight, head.bias)
     if checkpoint_region() is not None or type(input) is not Tensor or input.is_nested or input.dim() < 2:
@@ -113,7 +113,7 @@ class _HeadCall:
     def defer(self, hidden: Tensor, axis: int, dtype: torch.dtype) -> DeferredLogits:
         """Return the logits of `hidden`, whose features are along `axis`, as the result of the last step."""
         shape = [len(self.weight) if number == axis else size for number, size in enumerate(hidden.shape)]
-        empty = _Placeholder.apply(shape, dtype, hidden, self.weight, self.bias)  # type: ignore[no-untyped-call]
+        empty = _Placeholder.apply(shape, dtype, hidden, self.weight, self.bias)
         logits: DeferredLogits = empty.as_subclass(DeferredLogits)
         vars(logits).update(call=self, number=len(self.steps), hidden=hidden, axis=axis)
         self.uses.deferred.append(weakref.ref(logits))
