@@ -45,10 +45,10 @@ class PredictionOutput(NamedTuple):
 
 
 class Shard(NamedTuple):
-    """One pipeline's part of an evaluation: `number` of `count`."""
+    """One pipeline's part of an evaluation: `number` of `shards`."""
 
     data: Split
-    count: int
+    shards: int
     number: int
     sums: dict[str, float]
     recorder: OutputRecorder | None
@@ -147,7 +147,7 @@ class Evaluator:
     def _exchange(self, shard: Shard, predicts: bool) -> tuple[dict[str, Any] | None, Any]:
         """Return the outcome of an attempt as JSON, and the joined outputs if this last stage has them."""
         recorder, others, pipeline = shard.recorder, self._others, self._world.pipeline
-        own = {**shard.sums, SHARD + json.dumps([pipeline, shard.number, shard.count]): 1.0}
+        own = {**shard.sums, SHARD + json.dumps([pipeline, shard.number, shard.shards]): 1.0}
         if recorder is not None:
             others.offer(recorder.take())
             own |= self._failure(recorder.error, "recording the outputs") | {UNLABELLED: float(not recorder.has_loss)}

@@ -229,8 +229,7 @@ def plan_run(
     schedule = schedule_of(settings.pipeline)
     step_schedule = _step_schedule(settings, data, task, resume=resume, syncs_at_epoch_end=elastic)
     settings, step_schedule = _with_length_in_steps(settings, step_schedule, endless=size == ENDLESS)
-    stale = schedule.delayed or (len(counts) > 1 and not schedule.flushes)
-    if elastic and _runs_across_epochs(settings, step_schedule, stale=stale):
+    if elastic and _runs_across_epochs(settings, step_schedule, schedule, stages=len(counts)):
         step_schedule = replace(step_schedule, syncs_at_epoch_end=False)
     check_data_partition(settings, task, elastic=elastic)
     spec = _pipeline_spec(settings, counts, data, step_schedule, ties=ties, pipelines=pipelines, elastic=elastic)
@@ -341,12 +340,15 @@ def check_data_partition(settings: Settings, task: Task, *, elastic: bool) -> No
         )
 
 
-def _runs_across_epochs(settings: ReplicaConfig, step_schedule: StepSchedule, *, stale: bool) -> bool:
+def _runs_across_epochs(
+    settings: ReplicaConfig, step_schedule: StepSchedule, schedule: Schedule, *, stages: int
+) -> bool:
     """Whether all-reduce between threads must keep the pipeline full at the end of an epoch, as processes do.
 
-    Draining changes the result only where weights are `stale`, and only if no validation or checkpoint drains anyway.
+    Draining changes the result only where weights are stale, and only if no validation or checkpoint drains anyway.
     Threads count their batches from 0, so after a resume within an epoch they cannot tell where accumulation ends.
     """
+    stale = schedule.delayed or (stages > 1 and not schedule.flushes)
     validates = step_schedule.validate_every == 1 and step_schedule.validate_steps is None
     drains_anyway = validates or step_schedule.checkpoint_every is not None
     aligned = step_schedule.accumulate == 1 or step_schedule.start % step_schedule.batches_per_epoch == 0

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from typing_extensions import override
+
 from pipeline.core.config.base import Config
 from pipeline.core.options.flags import flag
 from pipeline.core.options.value_parsers import parse_bool
@@ -35,6 +37,7 @@ class EvaluationConfig(Config):
     early_stopping_patience: int | None = flag(None, "stop after N validations in a row without an improvement", ge=1)
     early_stopping_threshold: float = flag(0.0, "the change that an improvement must exceed, for early stopping", ge=0)
 
+    @override
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.eval_steps is not None and self.eval_steps > 1 and self.eval_steps % 1:

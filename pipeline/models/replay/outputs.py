@@ -51,7 +51,8 @@ class Labels:
     def of(self, batch: Any) -> Any:
         """Return the labels of a batch that has them: one value, a tuple of several, or None if the loss needs none."""
         if isinstance(batch, Mapping):
-            return from_inputs(tuple(batch.get(name) for name in self.names)) if self.names else None
+            found: Any = tuple(batch.get(name) for name in self.names)
+            return from_inputs(found) if found else None
         return batch[-1] if self._length > 1 else None
 
     def are_missing(self, batch: Any) -> bool:
@@ -173,7 +174,7 @@ class OutputRecorder:
         parts, self._parts = self._parts, []
         try:
             if parts and self.error is None:
-                return parts[0] if self._function is not None else concatenated(parts)  # type: ignore[no-any-return]
+                return parts[0] if self._function is not None else concatenated(parts)
         except UserError as error:
             self.error = error
         return None
@@ -274,7 +275,7 @@ def _joined(values: Sequence[Any]) -> Any:
         return None
     if not all(isinstance(each, Tensor | Number) for each in values):
         raise _differ("structure")
-    tensors = [torch.atleast_1d(torch.as_tensor(each)) for each in values]
+    tensors = [each if each.dim() else each[None] for each in map(torch.as_tensor, values)]
     if len({each.dim() for each in tensors}) > 1:
         raise _differ("number of dimensions")
     if len({each.shape[1:] for each in tensors}) == 1:
