@@ -656,8 +656,9 @@ class Pipeline:
         microbatches = self._resumed_settings().microbatches or trainer.settings.microbatches
         self.settings = replace(self.settings, microbatches=microbatches)
         if microbatches != trainer.settings.microbatches:
+            batches = trainer.max_microbatches // trainer.settings.num_microbatches  # in one step
             trainer.settings = replace(trainer.settings, microbatches=microbatches)
-            trainer.max_microbatches = trainer.settings.num_microbatches
+            trainer.max_microbatches = batches * trainer.settings.num_microbatches
         with kept_group_options(self._optimizer.optimizer):  # `load` has set them, and the user may have since
             trainer.load(self._resume)
 

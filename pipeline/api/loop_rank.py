@@ -87,6 +87,7 @@ class LoopRank:
         criterion = WeightedMean(self.cut.recipe.plan.metrics)
         task = Task(model=self.cut, criterion=criterion, train=placeholder_split(), val=None, optimizer=optimizer)
         task = replace(task, evaluation=evaluation, model_files=files.as_tensors, own_batch_size=data.own_batch_size)
+        task = replace(task, has_count=data.count is not None)
         if settings.dry_run or settings.measure:
             train(settings, task, world)
             raise SystemExit(0)

@@ -88,7 +88,8 @@ def make_task(
         blocks = cut_for_run(model, prepared.batches, settings, world, loss=loss, evaluates=evaluates, check=check)
     criterion = WeightedMean(blocks.recipe.plan.metrics, uneven=prepared.uneven)
     task = Task(model=blocks, criterion=criterion, train=prepared.split(prepared.train), val=None)
-    return _with_evaluation(replace(task, needs_single_samples=prepared.needs_single_samples), evaluation, *held_out)
+    task = replace(task, needs_single_samples=prepared.needs_single_samples, has_count=prepared.count is not None)
+    return _with_evaluation(task, evaluation, *held_out)
 
 
 def _called(name: str) -> str:

@@ -119,6 +119,7 @@ class Task:
         model_files: returns the bytes of the configs and the tokenizer by file name, for checkpoints.
         own_batch_size: the samples in the first of a loop's own batches, which --batch-size does not describe.
         needs_single_samples: whether the samples differ in shape, so that a micro-batch can hold only one.
+        has_count: whether the loss is known to be a mean over counted items, such as tokens.
     """
 
     model: LayeredModel
@@ -136,6 +137,7 @@ class Task:
     model_files: Callable[[], Mapping[str, Tensor]] | None = None
     own_batch_size: int | None = None
     needs_single_samples: bool = False
+    has_count: bool = False
 
     @property
     def validation_sets(self) -> Mapping[str, Split]:

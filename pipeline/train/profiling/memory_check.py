@@ -23,9 +23,11 @@ from pipeline.core.io.formatting import human_bytes, numeric_table
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.errors import UserError, attempt
 from pipeline.models.profiler import tied_size
+from pipeline.models.replay.cut import CutModel
 from pipeline.placement import Place
 from pipeline.settings import Settings
 from pipeline.stage.memory_estimate import WorkerMemory
+from pipeline.stage.optim.memory import OptimizerMemory
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.train.plan import RunPlan
 from pipeline.train.profiling.memory_model import GENEROUS, MemoryModel, Sizes, device_memory
@@ -55,7 +57,8 @@ def log_memory_estimate(plan: RunPlan, memory: MemoryModel, *, profile: ProfileC
     else:
         sizes, by = _weights(memory, settings), "without activations, which only heturun profile can tell of this model"
     found = memory.estimate(settings, plan.spec, plan.counts, sizes)
-    logger.info(f"memory per stage, above that of an idle process, {by}:\n{memory_table(found)}")
+    table = memory_table(found, snapshot_bytes(plan, memory, found))
+    logger.info(f"memory per stage, above that of an idle process, {by}:\n{table}")
     if world.device.type == "cpu":
         logger.info(
             f"on a host with room for it, workers take up to {FRAGMENTATION_HEADROOM:g} times as much, which is faster"
@@ -136,17 +139,31 @@ def _measured(profile: ProfileCache) -> Sizes | None:
         return Sizes(costs, tied_size(profile.model))
 
 
-def memory_table(found: Sequence[WorkerMemory]) -> str:
+def snapshot_bytes(plan: RunPlan, memory: MemoryModel, found: Sequence[WorkerMemory]) -> list[int]:
+    """Return each CPU worker's copy of its state for writing checkpoints in the background; [] if it takes none.
+
+    A job does not need that memory: without room for the copy, it waits for the write.
+    """
+    from pipeline.checkpointing.background import MEMORY_SHARE  # slow to import
+
+    settings, world, model = plan.settings, memory.world, memory.task.model
+    if settings.checkpoint is None or world.device.type != "cpu":
+        return []
+    by_reference = (
+        settings.init or (isinstance(model, CutModel) and model.recipe.stored)
+    ) and not settings.self_contained
+    copies = OptimizerMemory(memory.optimizer(settings).state + bool(by_reference))  # and the trained weights
+    states = memory.estimate(settings, plan.spec, plan.counts, _weights(memory, settings), copies)
+    sizes = [each.optimiser + (0 if by_reference else each.weights) for each in states]
+    return sizes if sum(sizes) <= MEMORY_SHARE * (host_memory() - _host_total(found, world)) else []
+
+
+def memory_table(found: Sequence[WorkerMemory], snapshots: Sequence[int] = ()) -> str:
     """Format a table with a row per worker of a pipeline, and a column per use."""
-    rows: list[tuple[str, ...]] = [("stage", *COLUMNS, "total")]
+    rows: list[tuple[str, ...]] = [("stage", *COLUMNS, *(["checkpoint"] if snapshots else []), "total")]
     for worker, memory in enumerate(found):
-        rows.append(
-            (
-                str(worker),
-                *(human_bytes(getattr(memory, name), binary=True) for name in COLUMNS),
-                human_bytes(memory.total, binary=True),
-            )
-        )
+        sizes = [*(getattr(memory, name) for name in COLUMNS), *snapshots[worker : worker + 1]]
+        rows.append((str(worker), *(human_bytes(each, binary=True) for each in (*sizes, sum(sizes)))))
     return numeric_table(rows)
 
 

@@ -197,3 +197,15 @@ def test_a_profile_of_another_size_sets_the_count(tmp_path):
         heturun.fit(model, pairs(8), argv=["--measure", "profile.json"])
     assert json.loads((tmp_path / "profile.json").read_text())["conditions"]["batch"] == 2
     assert heturun.fit(model, pairs(8), profile="profile.json").settings.microbatches == 4
+
+
+def test_a_frozen_model_trains_its_head_in_twice_the_memory_of_its_weights(limit_memory, capfd):
+    limit_memory(16)
+    model = nn.Sequential(nn.Linear(6, 1024), nn.Linear(1024, 1024), nn.Linear(1024, 1024), nn.Linear(1024, 3))
+    model[:3].requires_grad_(False)
+    assert heturun.fit(model, pairs(8)).steps == 1
+    limit_memory(64)
+    with pytest.raises(SystemExit):
+        heturun.fit(model, pairs(8), checkpoint="run", argv=["--dry-run"])
+    header, row = (line.split() for line in capfd.readouterr().out.splitlines() if line.split()[0] in ("stage", "0"))
+    assert header[-2:] == ["checkpoint", "total"] and row[-1] == "MiB" and 16 < float(row[-2]) < 17
