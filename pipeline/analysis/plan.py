@@ -38,7 +38,7 @@ from pipeline.stage.memory_estimate import WorkerMemory
 from pipeline.sync.config import ReplicaConfig
 from pipeline.train.layout_costs import ASYNCHRONOUS_SYNCS, strategy_of
 from pipeline.train.profiling.memory_check import memory_table
-from pipeline.train.profiling.memory_model import num_moments
+from pipeline.train.profiling.memory_model import named_optimizer_state, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
 
 SIMULATE_S = 15.0  # time budget for simulating all proposals
@@ -193,7 +193,7 @@ def build_problem(
         kinds=kinds,
         devices=devices,
         strategies=strategies,
-        moments=num_moments(settings),
+        moments=named_optimizer_state(settings),
         input_bytes=input_bytes(settings, first.conditions.inputs, first.data),
         tied=tied_size(model),
         recompute=settings.recompute,

@@ -48,7 +48,7 @@ from pipeline.sync import make_synchroniser
 from pipeline.train.lr.large_batch import with_macrobatch
 from pipeline.train.output_paths import Output, check_outputs_writable
 from pipeline.train.plan import NO_SLOWDOWNS
-from pipeline.train.profiling.memory_model import num_moments
+from pipeline.train.profiling.memory_model import named_optimizer_state, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
 
 STEPS = 100  # simulated updates, unless --max-steps is given
@@ -283,7 +283,7 @@ def worker_memories(
     return tuple(
         estimate_memory(
             costs.blocks, costs.counts, schedule_of(job.schedule), spec, worker,
-            moments=moments, footprint=footprint, tied=costs.tied,
+            moments=named_optimizer_state(settings), footprint=footprint, tied=costs.tied,
             input_bytes=costs.input_bytes, recompute=settings.recompute,
         )
         for worker in range(job.stages)

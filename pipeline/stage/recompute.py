@@ -152,7 +152,7 @@ class _Call:
         self._layer, self._function, self._given, self._copies, self._device = layer, function, given, copies, device
         objects = {str(n): each for n, each in enumerate(tree_leaves(given)) if not isinstance(each, nn.Module)}
         self._objects = Reachable(None, objects, functions=False, libraries=True).holders  # such as a cache
-        generators = (*generators_of(device), random._inst, np.random.mtrand._rand)  # type: ignore[attr-defined]
+        generators = (*generators_of(device), random._inst, np.random.mtrand._rand)
         self._rewinds = [*self._save(), *map(_rewind_of, generators)]
         self._variables = copy_context()
 

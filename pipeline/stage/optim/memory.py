@@ -83,7 +83,7 @@ def measure_optimizer(groups: Sequence[tuple[Build, Named]], trained: int, devic
     Args:
         trained: the bytes of the model's trained parameters, of which the groups may lack some.
     """
-    sizes, first = Counter[Any](), {}
+    sizes, first = Counter[Any](), dict[Any, tuple[Build, str, Tensor]]()
     for build, named in groups:
         for name, parameter in (each for each in named if each[1].requires_grad and each[1].numel()):
             key = build, parameter.shape, parameter.dtype
@@ -127,7 +127,7 @@ def _scratch(build: Build, name: str, like: Tensor, device: torch.device, count:
     gradients = [each.grad for each in parameters if each.grad is not None]
     with LiveBytes(*parameters, *gradients, *_state_tensors(optimizer)) as live:
         optimizer.step()
-    return live.most / parameters[0].nbytes
+    return float(live.most / parameters[0].nbytes)
 
 
 def _state_tensors(optimizer: Optimizer) -> list[Tensor]:

@@ -81,6 +81,11 @@ def num_moments(settings: SyncConfig) -> int:
     return max_momenta(build_optimizer(make_optimizer_factory(settings), [nn.Parameter(torch.zeros(1))]))
 
 
+def named_optimizer_state(settings: SyncConfig) -> float:
+    """Return that optimiser's state in copies of the trained weights, where no model is at hand to measure it on."""
+    return num_moments(settings) / (2 if settings.optimizer == "adamw8bit" else 1)  # its bytes, of 16-bit weights
+
+
 class MemoryModel:
     """The memory of a task in a job. Its methods take the lock of the random generators themselves.
 
