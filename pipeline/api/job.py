@@ -61,7 +61,8 @@ def join_job(options: Options) -> World:
     has_default = me.size > 1 and (directory / DEFAULT_FILE).is_file()
     spec = settings.placement or (None if has_default else f"1x{me.size}")
     world = join_world(spec, timeout_s=deadline(settings), directory=directory)
-    world.earlier_runs = next(_RUNS) if me.launcher != "nobody" else 0
+    world.counts_runs = me.launcher != "nobody"
+    world.earlier_runs = next(_RUNS) if world.counts_runs else 0
     _check_may_run_again(settings, world)
     if me.launcher != "nobody" and not world.earlier_runs:
         take_over()

@@ -41,7 +41,7 @@ _LOCAL_ADDRESS = "127.0.0.1"
 _PAUSE_S = 1e-3
 _PROBE_S = 1.0
 _EARLY_TIMEOUT_S = 10.0  # of a connection to the store that only reports progress
-_served_early: dict[tuple[str, int], Store] = {}  # by MASTER_ADDR and MASTER_PORT, until the rendezvous takes it
+_served: dict[tuple[str, int], Store] = {}  # by MASTER_ADDR and MASTER_PORT, until a rendezvous takes it
 
 
 _STDERR = 2
@@ -201,6 +201,7 @@ class Rendezvous(NamedTuple):
     store: Store
     address: str
     key: bytes | None
+    unsigned: Store  # the same store, without authentication
 
 
 def open_store(
@@ -240,7 +241,13 @@ def _open_store(
         )
     else:
         store, address, key = _mpi_store(me, here, key, timeout_s=timeout_s, rank_zero=rank_zero)
-    return Rendezvous(authenticated(store, key), address, key)
+    return Rendezvous(authenticated(store, key), address, key, store)
+
+
+def keep_serving(me: RankInfo, rendezvous: Rendezvous) -> None:
+    """Leave the store at MASTER_PORT to this process's next run, whose ranks may connect before this one has let go."""
+    if me.store_address is not None and me.rank == 0 and not me.external_store:
+        _served[me.store_address] = rendezvous.unsigned
 
 
 def share_progress(me: RankInfo, control: LauncherConnection | None) -> None:
@@ -267,7 +274,7 @@ def _open_early(me: RankInfo) -> StoreValues | None:
     if me.rank == 0 and not me.external_store:
         address = choose_address(os.environ, here, one_host=me.one_host, towards=None)
         store = _static_store(me, place, address, here, timeout_s=_EARLY_TIMEOUT_S, rank_zero="rank 0")
-        _served_early[place] = store
+        _served[place] = store
     else:
         try:
             socket.create_connection(place, _PROBE_S).close()  # torch would retry, and log every failure
@@ -295,7 +302,7 @@ def _static_store(
     """Serve or connect to the store at MASTER_ADDR:MASTER_PORT, which belongs to rank 0 or to torchrun."""
     if me.rank or me.external_store:
         return _connect(place, timeout_s=timeout_s, rank_zero=rank_zero)
-    if (store := _served_early.pop(place, None)) is not None:
+    if (store := _served.pop(place, None)) is not None:
         store.set_timeout(timedelta(seconds=timeout_s))
         return store
     host = listening_address(place[0], address, here, one_host=me.one_host)

@@ -39,6 +39,7 @@ from pipeline.cluster.rendezvous import (
     LauncherConnection,
     Rendezvous,
     choose_address,
+    keep_serving,
     networks,
     open_store,
     pipeline_store,
@@ -178,7 +179,8 @@ class World:
         self._hosts = tuple(worker.device.host for worker in self._workers)
         self.control = control
         self.incarnation = int(os.environ.get("HETURUN_INCARNATION", "0"))
-        self.earlier_runs = 0  # of this process; each run has a store of its own
+        self.earlier_runs = 0  # of this process; each run has keys of its own
+        self.counts_runs = False  # whether a later run will know that it is one
         self.store: Any = None  # the job-wide store, after the rendezvous
         self.job_key: bytes | None = None  # set by the rendezvous, if the job has a key
         self._rendezvous: Rendezvous | None = None
@@ -333,6 +335,8 @@ class World:
         run = f"/run {self.earlier_runs}" if self.earlier_runs else ""
         rendezvous = open_store(self.identity, control, timeout_s=self.timeout_s, rank_zero=self._name([0]), run=run)
         self._rendezvous = rendezvous  # the reference keeps the store alive
+        if self.counts_runs:
+            keep_serving(self.identity, rendezvous)
         self.address, self.job_key = rendezvous.address, rendezvous.key
         attempt = "0"
         if self.identity.external_store:  # torchrun's store outlives a restart

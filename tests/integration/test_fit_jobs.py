@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from safetensors.torch import load_file
 from tests.conftest import ROOT, thorough
 from tests.helpers.fit_script import Tied, plain_training
 from tests.helpers.short_batch_script import batches, plain_loop
+from tests.unit.cluster.test_world import free_port
 
 SCRIPT = (sys.executable, str(ROOT / "tests/helpers/fit_script.py"))
 TWO_BY_TWO = ("--placement", "2x2", "--partition", "2,2")
@@ -68,6 +70,18 @@ def test_elastic_replicas_start_from_pipeline_zero_with_flags_from_the_environme
 
 def test_without_a_layout_each_process_is_a_replica_and_fit_can_be_called_again():
     heturun("-w", "2", *SCRIPT, FIT_CASE="twice")
+    assert_export_equals_plain_training()
+
+
+@thorough
+def test_fit_can_be_called_again_where_rank_0_serves_the_store_at_a_fixed_port():
+    shared = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port(), "FIT_CASE": "twice"}
+    env = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", **shared}
+    with ExitStack() as started:
+        jobs = [started.enter_context(subprocess.Popen(SCRIPT, env={**env, "RANK": rank})) for rank in "01"]
+        for job in jobs:
+            started.callback(job.kill)
+        assert [job.wait(240) for job in jobs] == [0, 0]
     assert_export_equals_plain_training()
 
 
