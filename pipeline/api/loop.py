@@ -190,12 +190,15 @@ class Pipeline:
         self._has_passes = False
         self._has_own_batches = self._is_closed = self._has_failed = self._has_warned_unsplit = False
         with logging_rank(world.rank):
-            logger.info(describe_batch(model, self.settings, world))
+            logger.info(self._describe())
             set_up_device(self.settings, world)
         self._conditions = trial_conditions(self.settings, world)
 
     def _join_job(self, options: Options) -> World:
         return join_job(options)
+
+    def _describe(self) -> str:
+        return describe_batch(self._model, self.settings, self._world)
 
     # --- training
 

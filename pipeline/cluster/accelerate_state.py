@@ -7,6 +7,7 @@ itself. So in a worker, and nowhere else, the state is made that of a single pro
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 import sys
@@ -20,9 +21,11 @@ from typing import Any
 
 from pipeline.cluster.exit_handler import control_channel
 from pipeline.cluster.rank_info import identify
+from pipeline.core.extra_arguments import STARTED_FOR
 
 STATE_MODULE = "accelerate.state"
-MAIN_FIRST_S = 1800.0  # torch's default timeout; after it the other processes do the work themselves
+# After these waits for the main process, the others do its work themselves. An elastic job may have lost it.
+MAIN_FIRST_S, ELASTIC_MAIN_FIRST_S = 1800.0, 60.0
 _RANK_VARIABLES = ("LOCAL_RANK", "WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE")
 _BLOCKS = count()  # numbers the blocks that the main process runs first
 
@@ -103,8 +106,9 @@ def _main_first(state: Any, *, local: bool) -> Iterator[None]:
     key = f"main first/{next(_BLOCKS)}/{os.environ.get('HETURUN_HOST') if local else ''}"
     is_main = (state.local_process_index if local else state.process_index) == 0
     if control is not None and not is_main:
+        is_static = json.loads(os.environ.get(STARTED_FOR) or "{}").get("sync", "allreduce") == "allreduce"
         with suppress(TimeoutError):
-            control.lookup(key, timeout_s=float(os.environ.get("HETURUN_TIMEOUT") or MAIN_FIRST_S))
+            control.lookup(key, timeout_s=MAIN_FIRST_S if is_static else ELASTIC_MAIN_FIRST_S)
     try:
         yield
     finally:

@@ -20,11 +20,11 @@ from pipeline.errors import UserError
 
 TASK_OF_PARSER = {"parse_resnet": "resnet", "parse_bert": "bert"}
 API_CALLS = frozenset({"heturun.fit", "heturun.Pipeline"})
-TRAINERS = frozenset({"heturun.Trainer", "heturun.Seq2SeqTrainer", "heturun.adapt_trainer"})
 NOT_OPTIONS = (  # keywords of those calls that are no flags, or that only act on a run's metrics
     *("model", "data", "val", "test", "loss", "count", "collate", "scheduler", "argv", "label_names", "callbacks"),
     *("report_to", "metric_for_best_model", "load_best_model_at_end", "early_stopping_threshold"),
 )
+TRAINERS = frozenset({"Trainer", "Seq2SeqTrainer", "adapt_trainer"})  # a script may choose their module when it runs
 MAX_SOURCE_BYTES = 1_000_000  # larger files on a command line are data
 
 
@@ -59,7 +59,7 @@ def find_training_script(command: Sequence[str], directory: Path) -> TrainingScr
                 name.startswith(("pipeline.", "heturun.")) and name.endswith((".train", ".run_recipe")) for name in used
             )
             return TrainingScript(position, path, tasks, calls_train)
-        if used & (API_CALLS | TRAINERS):
+        if used & API_CALLS or ("heturun" in used and last_parts & TRAINERS):
             return TrainingScript(position, path, frozenset({FIT}), calls_train=True, uses_trainer=not used & API_CALLS)
     return None
 
@@ -172,6 +172,9 @@ def _used_names(path: Path, function: str | None, visited: set[tuple[Path, str |
     if scope is None:
         return
     imports = _imports(tree)
+    for node in ast.walk(tree):  # not `imports`, since two branches may bind one name
+        if getattr(node, "module", None) == "heturun" or (isinstance(node, ast.alias) and node.name == "heturun"):
+            yield "heturun"
     fixed_calls = {node.func for node in ast.walk(scope) if isinstance(node, ast.Call) and _has_fixed_options(node)}
     for node in ast.walk(scope):
         if not isinstance(node, ast.Name | ast.Attribute) or node in fixed_calls:

@@ -226,7 +226,7 @@ def _of_trl(run, name, model, rows, **more):
     kind = "SEQ_CLS" if name == "Reward" else "CAUSAL_LM"
     trainer = run.adapt(getattr(trl, f"{name}Trainer"))(
         model=model,
-        args=run.arguments(getattr(trl, f"{name}Config"), max_steps=3, eval_strategy="steps", eval_steps=3, **more),
+        args=run.arguments(getattr(trl, f"{name}Config"), max_steps=3, eval_strategy="steps", eval_steps=1, **more),
         train_dataset=datasets.Dataset.from_list(rows[:-5]),
         eval_dataset=datasets.Dataset.from_list(rows[-5:]),
         processing_class=tokenizer(),
@@ -236,8 +236,10 @@ def _of_trl(run, name, model, rows, **more):
 
 
 def sft(run):
-    """TRL's SFTTrainer with LoRA and, by its default, activation checkpointing."""
-    _of_trl(run, "SFT", llama(), [{"text": text(ids)} for ids in sequences(35, 0)], gradient_accumulation_steps=2)
+    """TRL's SFTTrainer with LoRA and, by its default, activation checkpointing; the worst adapter is loaded."""
+    best = {"save_strategy": "steps", "save_steps": 1, "load_best_model_at_end": True, "greater_is_better": True}
+    rows = [{"text": text(ids)} for ids in sequences(35, 0)]
+    _of_trl(run, "SFT", llama(), rows, gradient_accumulation_steps=2, **best)
 
 
 def packed(run):

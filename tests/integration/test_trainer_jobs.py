@@ -96,7 +96,8 @@ def test_scripts_give_the_results_of_the_stock_classes(tmp_path, stock, flags):
     for name in OF_TRANSFORMERS:
         assert_same(out / name, reference / name, range(2 * pipelines))
         assert {each.name for each in (reference / name).iterdir()} <= {each.name for each in (out / name).iterdir()}
-    assert "warning" not in output and output.count("***** train metrics *****") == 5
+    assert not re.search("warning: (?!the forward changes config)", output)
+    assert output.count("***** train metrics *****") == 5
     assert "'timeout': 'mine'" in (out / "prepared").read_text() and "placement" not in (out / "prepared").read_text()
 
     assert seen(out / "classification", 0)["steps"] < 40  # it has stopped early

@@ -18,6 +18,7 @@ from typing_extensions import override
 from pipeline.api.fit import describe_batch
 from pipeline.api.generation import Generation
 from pipeline.api.hf_trainer.batches import Division, GlobalBatch, find_count, microbatch, shares
+from pipeline.api.hf_trainer.checks import options_of
 from pipeline.api.hf_trainer.loss import TrainerLoss
 from pipeline.api.lockstep import checksum
 from pipeline.api.loop import Pipeline
@@ -25,7 +26,7 @@ from pipeline.api.options import Options
 from pipeline.api.own_module import replaced
 from pipeline.cluster.signals import current_watch
 from pipeline.cluster.world import World
-from pipeline.core.log import STDOUT, get_logger, logging_rank, muted
+from pipeline.core.log import STDOUT, get_logger, logging_rank
 from pipeline.datasets.counting import Count
 from pipeline.datasets.user_batches import UserData, prepare_own_batches
 from pipeline.errors import PeerLost, Preempted, TooFewReplicas, UserError
@@ -53,7 +54,7 @@ class Step(NamedTuple):
 
 
 class TrainerJob(Pipeline):
-    """One rank of a Trainer's job. Once it has started, the model's public methods run through the stages.
+    """One rank of a Trainer's job. Once the model is split, its public methods run through the stages.
 
     Attributes:
         live: the pipelines that have made the last step.
@@ -62,9 +63,7 @@ class TrainerJob(Pipeline):
 
     _running: ClassVar[list[TrainerJob]] = []  # a process has one process group, and so one running job
 
-    def __init__(
-        self, model: nn.Module, optimizer: Optimizer, loss: TrainerLoss, world: World, options: Mapping[str, Any]
-    ) -> None:
+    def __init__(self, model: nn.Module, optimizer: Optimizer, loss: TrainerLoss, world: World, args: Any) -> None:
         if any(isinstance(each, Released) for each in model.parameters()):
             raise UserError(
                 "an earlier Trainer has split this model into stages; keep using that one, or call its save_model and "
@@ -73,13 +72,16 @@ class TrainerJob(Pipeline):
         self.model, self.optimizer, self.loss, self.world = model, optimizer, loss, world
         self.live, self.was_skipped = list(range(world.num_pipelines)), False
         self._methods, self._depth = ExitStack(), 0  # restores the model's methods; how many calls are under way
-        self._has_warned = set[str]()
-        with muted():
-            super().__init__(model, optimizer, loss=loss, count=lambda batch: batch["weight"], argv=[], **options)
+        self._has_warned, self._accumulate = set[str](), args.gradient_accumulation_steps
+        super().__init__(model, optimizer, loss=loss, count=lambda batch: batch["weight"], argv=[], **options_of(args))
 
     @override
     def _join_job(self, options: Options) -> World:
         return self.world
+
+    @override
+    def _describe(self) -> str:
+        return describe_batch(self.model, replace(self.settings, accumulate=self._accumulate), self.world)
 
     @property
     def is_started(self) -> bool:
@@ -95,13 +97,12 @@ class TrainerJob(Pipeline):
 
     # --- training
 
-    def start(self, batch: GlobalBatch, count_items: Callable[[Any], Any], accumulate: int) -> None:
+    def start(self, batch: GlobalBatch, count_items: Callable[[Any], Any]) -> None:
         """Cut the model on a batch, and find out how batches can be divided. `count_items` is Trainer's."""
         while self._running:
             self._running.pop().close()
         world, settings = self.world, self.settings
         with self.loss.undoing_records(), self._call():
-            logger.info(describe_batch(self.model, replace(settings, accumulate=accumulate), world))
             counts, found = list[Count | None]([None]), 0 if batch.is_divisible else None
             if batch.is_divisible and self.loss.has_labels:
                 counts, found = find_count(self.model, self.loss, batch, count_items, world.device)
@@ -119,7 +120,7 @@ class TrainerJob(Pipeline):
             self._splits = found is not None or self._given_microbatches is not None
             parts = planned if self._splits else 1
             self._division = Division(counts[found or 0], parts, trainer.least_samples)
-            trainer.max_microbatches = planned * accumulate
+            trainer.max_microbatches = planned * self._accumulate
             if found is None and planned * world.num_pipelines > 1:
                 logger.warning(_not_a_mean(world, is_split=parts > 1))
         self._running.append(self)
@@ -274,17 +275,22 @@ class TrainerJob(Pipeline):
             yield
         finally:
             self._depth -= 1
-            if not self._depth and self.is_started and not self._is_closed:
-                self._replace_methods()
+            if not self._depth and self.is_split:
+                methods = {
+                    "forward": self._forward,
+                    "generate": self._generate,
+                    "save_pretrained": self._save_pretrained,
+                }
+                self._methods.enter_context(self._with_methods(methods))
 
-    def _replace_methods(self) -> None:
-        methods: dict[str, Callable[..., Any]] = (
-            {"forward": self._forward} if self.is_split or AMP[self.settings.amp] else {}
-        )
-        methods |= {"generate": self._generate, "save_pretrained": self._save_pretrained} if self.is_split else {}
+    def _with_methods(self, methods: Mapping[str, Any]) -> AbstractContextManager[None]:
+        """Replace those of these methods that the model has; each gets the model's own as its first argument."""
         own = {name: getattr(self.model, name) for name in methods if hasattr(self.model, name)}
-        wrapped = {name: wraps(method)(partial(methods[name], method)) for name, method in own.items()}
-        self._methods.enter_context(replaced(self.model, **wrapped))
+        return replaced(self.model, **{name: wraps(each)(partial(methods[name], each)) for name, each in own.items()})
+
+    def evaluating(self) -> AbstractContextManager[None]:
+        """Return the context of an evaluation, in which a whole model also runs in the precision of training."""
+        return self._with_methods({} if self.is_split else {"forward": self._forward})
 
     def _autocast(self) -> AbstractContextManager[Any]:
         dtype = AMP[self.settings.amp]
@@ -306,12 +312,6 @@ class TrainerJob(Pipeline):
         if given := [name for name, value in options.items() if value is not None and name != "safe_serialization"]:
             raise UserError(f"save_pretrained({given[0]}=) of a model that is split into stages; leave it out")
         self.export(save_directory, processing_class=False)
-
-    @override
-    def close(self) -> None:
-        super().close()
-        if not self.is_split:  # a split model keeps them, and with them its way to generate
-            self._methods.close()
 
 
 def _named(total: Mapping[str, float], prefix: str) -> dict[str, float]:

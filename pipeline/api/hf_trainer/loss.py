@@ -44,10 +44,14 @@ class TrainerLoss:
     def __call__(self, model: nn.Module, batch: Mapping[str, Any]) -> tuple[Tensor, dict[str, float]]:
         trainer, inputs = self._trainer, dict(batch["inputs"])
         if not self.has_labels:
+            if getattr(getattr(model, "config", None), "is_encoder_decoder", False) and "input_ids" in inputs:
+                inputs.setdefault("decoder_input_ids", inputs["input_ids"])
             return next(each for each in tensors_in(model(**inputs)) if each.is_floating_point()).mean(), {}
         with trainer.compute_loss_context_manager():
             loss = trainer.compute_loss(model, inputs, num_items_in_batch=batch.get("items"))
         recorded = trainer._metrics["train" if model.training else "eval"] if self._is_sft else {}
+        if model.training and set(recorded) - {*_SFT_MEANS, "num_tokens"}:  # those of a further subclass
+            self.left_out.add("_metrics")
         return loss * batch["scale"], {name: recorded[name][-1] for name in _SFT_MEANS if name in recorded}
 
     @contextmanager

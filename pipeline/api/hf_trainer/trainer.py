@@ -15,7 +15,7 @@ import shutil
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
-from functools import cache, partial
+from functools import cache, partial, wraps
 from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
@@ -28,6 +28,7 @@ from accelerate.utils.memory import clear_device_cache
 from torch import Tensor, nn
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME, TRAINER_STATE_NAME, TRAINING_ARGS_NAME
 from transformers.trainer_utils import has_length
+from transformers.utils import SAFE_WEIGHTS_NAME
 from typing_extensions import override
 
 from pipeline.api.hf_trainer import checks
@@ -118,9 +119,7 @@ class Trainer(transformers.Trainer):
             self._world = _join(self.args) if self._job is not None and self._job.is_started else self._world
             self.create_optimizer()
             loss = TrainerLoss(self, self._inherited)
-            self._job = TrainerJob(
-                self.model, _unwrapped(self.optimizer), loss, self._world, checks.options_of(self.args)
-            )
+            self._job = TrainerJob(self.model, _unwrapped(self.optimizer), loss, self._world, self.args)
             self._follow_main()
         elif _unwrapped(self.optimizer) is not self._running.optimizer:
             raise UserError("the trainer's optimiser was replaced after its first step or evaluation; set it before")
@@ -133,10 +132,7 @@ class Trainer(transformers.Trainer):
         self.accelerator.state.process_index = state.process_index
 
     def _start(self, batch: GlobalBatch) -> None:
-        job, device = self._running, self.args.device
-        job.start(
-            batch, lambda inputs: self._get_num_items_in_batch([inputs], device), self.args.gradient_accumulation_steps
-        )
+        self._running.start(batch, lambda inputs: self._get_num_items_in_batch([inputs], self.args.device))
 
     def _ensure_started(self, loader: Any = None) -> TrainerJob:
         """Start the job outside a training step: on a batch of the training data, or else of `loader`."""
@@ -149,9 +145,8 @@ class Trainer(transformers.Trainer):
                     else self._global_loader(partial(type(self).get_train_dataloader, self))
                 )
                 batch = self._global_batch(next(iter(loader)))
-            job.loss.has_labels = self.train_dataset is not None or all(
-                name in batch.inputs for name in self.label_names or ["?"]
-            )
+            labels = [batch.inputs.get(name) is not None for name in self.label_names] or [self.can_return_loss]
+            job.loss.has_labels = self.train_dataset is not None or all(labels)
             self._start(batch)
         return job
 
@@ -221,6 +216,10 @@ class Trainer(transformers.Trainer):
             return torch.zeros((), device=self.args.device)
         if not job.is_started:
             self._start(batches[0])
+        if not job.loss.has_labels:
+            raise UserError(
+                "the model was cut for predictions without labels; give the Trainer its train_dataset at once"
+            )
         if not current_watch().is_training:
             current_watch().begin_training()
         is_scaled = getattr(self, "loss_is_scaled_for_ga", None)
@@ -275,12 +274,12 @@ class Trainer(transformers.Trainer):
         job = self._ensure_started(dataloader)
         job.synchronise()
         loss_only = self.args.prediction_loss_only if prediction_loss_only is None else prediction_loss_only
-        with (
-            self._predicting_ahead(dataloader, loss_only, ignore_keys) if self._may_share(dataloader) else nullcontext()
-        ):
+        shared = self._predicting_ahead(dataloader, loss_only, ignore_keys)
+        with job.evaluating(), shared if self._may_share(dataloader) else nullcontext():
             output: Any = super().evaluation_loop(dataloader, description, loss_only, ignore_keys, metric_key_prefix)
         numbers = {name: value for name, value in output.metrics.items() if isinstance(value, int | float)}
         output.metrics.update(job.reference(numbers))  # devices may round differently, and all must decide alike
+        self._follow_main()
         return output
 
     def _may_share(self, loader: Any) -> bool:
@@ -324,10 +323,12 @@ class Trainer(transformers.Trainer):
         if state_dict is not None or not self._is_started:
             return super()._save(output_dir, state_dict)
         directory = Path(self.args.output_dir if output_dir is None else output_dir)
-        self._running.export(
-            directory, processing_class=self.processing_class or getattr(self.data_collator, "tokenizer", None) or False
-        )
+        path = directory if hasattr(self.model, "save_pretrained") else directory / SAFE_WEIGHTS_NAME
+        self._running.export(path, processing_class=False)
+        self._follow_main()
         if self.args.should_save:
+            if (processor := self.processing_class or getattr(self.data_collator, "tokenizer", None)) is not None:
+                processor.save_pretrained(directory)
             torch.save(self.args, directory / TRAINING_ARGS_NAME)
 
     @override
@@ -423,7 +424,17 @@ def _adapted(kind: type) -> type:
     if kind is transformers.Trainer or issubclass(kind, Trainer):
         return Trainer if kind is transformers.Trainer else kind
     checks.check_class(kind, Trainer)
-    return type(kind.__name__, (kind, Trainer), {"__module__": __name__, "__doc__": kind.__doc__})
+    build = kind.__init__  # type: ignore[misc]
+
+    @wraps(build)
+    def build_on_host(self: Any, *more: Any, **named: Any) -> None:
+        args = named.get("args", next(iter(more[1:]), None))
+        if isinstance(named.get("model", next(iter(more), None)), str) and hasattr(args, "model_init_kwargs"):
+            args.model_init_kwargs = {"device_map": None, **(args.model_init_kwargs or {})}  # TRL would fill all GPUs
+        build(self, *more, **named)
+
+    members = {"__module__": __name__, "__doc__": kind.__doc__, "__init__": build_on_host}
+    return type(kind.__name__, (kind, Trainer), members)
 
 
 Seq2SeqTrainer: Any = _adapted(transformers.Seq2SeqTrainer)

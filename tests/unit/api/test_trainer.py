@@ -8,6 +8,7 @@ import re
 import pytest
 import torch
 import transformers
+from safetensors.torch import load_file
 from torch.testing import assert_close
 
 import heturun
@@ -121,6 +122,26 @@ def test_what_compute_loss_records_is_left_out_with_one_warning():
     assert sum("(self.log, self.seen, self.total) is undone" in line for line in lines) == 1
     assert not trainer.seen and not trainer.total and len(trainer.state.log_history) == 5
     assert not any({"inner", "mean"} & each.keys() for each in trainer.state.log_history)
+
+
+class Plain(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.table = torch.nn.Embedding(32, 3)
+
+    def forward(self, input_ids, labels, attention_mask):
+        return {"loss": torch.nn.functional.cross_entropy(self.table(input_ids).transpose(1, 2), labels)}
+
+
+def test_a_module_without_save_pretrained_is_saved_as_by_the_stock_class(tmp_path):
+    saved = []
+    for kind in (heturun.Trainer, transformers.Trainer):
+        trainer = make(kind, model=Plain)
+        trainer.train()
+        trainer.save_model(folder := tmp_path / kind.__module__)
+        saved.append((sorted(each.name for each in folder.iterdir()), load_file(folder / "model.safetensors")))
+    assert saved[0][0] == saved[1][0]
+    assert_close(saved[0][1], saved[1][1])
 
 
 @pytest.mark.parametrize("writer", ["stock", "restarted"])

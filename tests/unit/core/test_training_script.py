@@ -142,6 +142,21 @@ def test_the_launcher_takes_only_its_own_flags_from_a_trainer_script(monkeypatch
     assert planned(["-w", "4", "python3", "fits.py", *ours])[1].command == ("python3", "fits.py", *ours)
 
 
+@pytest.mark.parametrize(
+    ("source", "uses_trainer"),
+    [
+        ("if ours:\n from heturun import Trainer\nelse:\n from transformers import Trainer\nTrainer()", True),
+        ("import heturun, transformers\n(heturun if ours else transformers).Seq2SeqTrainer()", True),
+        ("import heturun, trl\nheturun.adapt_trainer(trl.SFTTrainer)()", True),
+        ("from transformers import Trainer\nTrainer()", False),
+    ],
+)
+def test_a_trainer_script_is_recognised_however_it_imports_the_class(source: str, uses_trainer: bool) -> None:
+    Path("mine.py").write_text(source)
+    found = find_training_script(["python3", "mine.py"], Path())
+    assert (found is not None and found.uses_trainer) == uses_trainer
+
+
 def test_no_name_of_training_arguments_is_taken() -> None:
     import dataclasses
 

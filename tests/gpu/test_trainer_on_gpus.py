@@ -1,0 +1,38 @@
+"""`heturun.Trainer` on two simulated GPUs, started as by torchrun, against the stock class on the CPU."""
+
+import os
+from types import SimpleNamespace
+
+import pytest
+from torch.testing import assert_close
+
+from tests import simulated_gpu
+from tests.conftest import thorough
+from tests.helpers.trainer_scripts import Run, causal_trainer
+from tests.integration.test_trainer_jobs import weights
+
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
+PRELOAD = ("pipeline.api.fit", "transformers.modeling_utils")
+
+
+def train(directory, name):
+    run = Run(name, SimpleNamespace(output_dir=directory, seed=0, learning_rate=0.1), stock=int(name == "stock"))
+    trainer = causal_trainer(run, max_steps=2, optim="sgd", use_cpu=name == "stock", dataloader_pin_memory=False)
+    trainer.train()
+    trainer.save_model()
+    loss = trainer.evaluate()["eval_loss"]
+    trainer.end()
+    return loss, str(trainer.args.device)
+
+
+def train_rank(directory):
+    os.environ["HETURUN_ARGS"] = "--placement 2x1 --device cuda --tf32 off"
+    return train(directory, "split")
+
+
+@thorough
+def test_each_stage_trains_and_evaluates_on_its_own_gpu(tmp_path):
+    found = simulated_gpu.run_ranks(2, train_rank, str(tmp_path), timeout_s=240, preload=PRELOAD)
+    loss, _ = train(str(tmp_path), "stock")
+    assert found == [(pytest.approx(loss, abs=1e-4), f"cuda:{rank}") for rank in range(2)]
+    assert_close(weights(tmp_path / "split"), weights(tmp_path / "stock"), atol=1e-5, rtol=0)
