@@ -17,7 +17,7 @@ import torch
 from pipeline.checkpointing.googlenet_pooling import with_trained_pooling
 from pipeline.checkpointing.resume import checkpoint_partition
 from pipeline.cluster.devices import configure_cuda
-from pipeline.cluster.malloc_tuning import keep_freed_memory, keep_large_blocks
+from pipeline.cluster.malloc_tuning import give_back_freed_memory, keep_freed_memory, keep_large_blocks
 from pipeline.cluster.world import World
 from pipeline.core.job_restart import resumes_own_checkpoint
 from pipeline.core.log import get_logger, logging_rank, set_log_level
@@ -27,6 +27,7 @@ from pipeline.hetero.preemption import PreemptibleMachine
 from pipeline.hetero.slowdowns import Slowdowns, check_places
 from pipeline.hetero.throttled_transport import throttled
 from pipeline.models.layered import LayeredModel
+from pipeline.models.quantised import layer_classes, quantised_layers
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.run import count_data_tensors
 from pipeline.models.shared import with_all_ties
@@ -74,7 +75,10 @@ def prepare_run(settings: Settings, task: Task, world: World) -> tuple[Settings,
     """Set up this process's logging, device and memory, check the layout, and complete the settings and the task."""
     set_log_level(settings.log_level)
     set_up_device(settings, world)
-    keep_freed_memory()
+    if layer_classes() and any(any(quantised_layers(block)) for block in task.model.skeletons):
+        give_back_freed_memory()  # quantising and dequantising fragment the heap to several times the weights' size
+    else:
+        keep_freed_memory()
     atexit.register(gc.freeze)  # else the last garbage collection delays the exit by seconds
     check_layout(settings, world)
     check_synchroniser(settings, task.optimizer)
