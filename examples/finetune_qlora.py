@@ -25,8 +25,8 @@ rows = [{"input_ids": row, "labels": row} for row in tokens.unfold(0, args.lengt
 held_out = len(rows) // 50 + 1
 
 with torch.device("meta"):  # no weights yet: each rank reads and quantises those of its own stage
-    model = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(args.pretrained))
-nf4 = BitsAndBytesConfig(
+    model = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(args.pretrained))  # type: ignore[no-untyped-call]
+nf4 = BitsAndBytesConfig(  # type: ignore[no-untyped-call]
     load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True, bnb_4bit_compute_dtype=model.dtype
 )
 lora = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, target_modules="all-linear")

@@ -24,7 +24,7 @@ def quantize(model: Model, config: Any = None) -> Model:
     Raises:
         UserError: the model or the config is of another kind, or bitsandbytes is not installed.
     """
-    from transformers.quantizers import AutoHfQuantizer
+    from transformers.quantizers.auto import AutoHfQuantizer
 
     _check_model(model)
     config = _checked_config(getattr(model.config, "quantization_config", None) if config is None else config)
@@ -66,7 +66,7 @@ def _checked_config(config: Any) -> Any:
     from transformers import BitsAndBytesConfig
 
     if isinstance(config, dict) and config.get("quant_method", "bitsandbytes") == "bitsandbytes":
-        config = BitsAndBytesConfig.from_dict(config)
+        config = BitsAndBytesConfig.from_dict(config)  # type: ignore[no-untyped-call]
     if not isinstance(config, BitsAndBytesConfig) or not (config.load_in_4bit or config.load_in_8bit):
         given = "no config" if config is None else f"a {type(config).__name__} without bitsandbytes' 4 or 8 bits"
         raise UserError(

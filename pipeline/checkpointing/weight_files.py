@@ -167,6 +167,7 @@ def _in_memory(path: Path, tensors: Mapping[str, Tensor], kind: str) -> Source:
 def _open_safetensors(path: Path) -> Source:
     from safetensors import SafetensorError, safe_open
 
+    file: Any
     try:
         try:  # the pages of a mapped file would count as this process's memory for the whole run
             file, is_mapped = safe_open(path, framework="pt", backend="pread"), False

@@ -118,7 +118,7 @@ def checksum(entries: Mapping[str, Tensor]) -> int:
     crc = 0
     for _, tensor in sorted(entries.items()):
         crc = zlib.crc32(f"{tensor.dtype}{tuple(tensor.shape)}".encode(), crc)
-        for part in tensor.detach().contiguous().reshape(-1).view(torch.uint8).split(SLICE):
+        for part in torch.split(tensor.detach().contiguous().reshape(-1).view(torch.uint8), SLICE):
             crc = zlib.crc32(part.to("cpu", copy=True).numpy().data, crc)  # after `numpy`, memory cannot be resized
     return crc
 

@@ -201,7 +201,7 @@ class Quantisation(NamedTuple):
             rows, scales, _ = functional.int8_vectorwise_quant(value.half())
             return {VALUE: rows, "SCB": scales, "weight_format": torch.tensor(0, dtype=torch.uint8)}
         options = {"blocksize": self.blocksize, "quant_type": self.kind, "quant_storage": getattr(torch, self.storage)}
-        parts = [functional.quantize_4bit(each, **options) for each in value.view(-1).split(SLICE)]
+        parts = [functional.quantize_4bit(each, **options) for each in torch.split(value.view(-1), SLICE)]
         state = parts[0][1]
         state.shape, state.absmax = value.shape, torch.cat([each.absmax for _, each in parts])
         if self.nested:

@@ -83,7 +83,7 @@ def _linear(name: str, inputs: Tensor, features: int, dtype: torch.dtype, bias: 
 
 
 def _wide(name: str, features: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    return _random(f"{name}.wide", (features, RANK), dtype, device) / (STD * RANK**0.5)
+    return _random(f"{name}.wide", (features, RANK), dtype, device).div(STD * RANK**0.5)
 
 
 @contextmanager
