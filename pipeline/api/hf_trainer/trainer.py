@@ -66,6 +66,7 @@ class Trainer(transformers.Trainer):
     model: Any
     state: Any
     lr_scheduler: Any
+    preprocess_logits_for_metrics: Any
 
     def __init__(self, model: Any = None, args: Any = None, *more: Any, **named: Any) -> None:
         report_uncaught_errors()
@@ -424,11 +425,11 @@ def _adapted(kind: type) -> type:
     if kind is transformers.Trainer or issubclass(kind, Trainer):
         return Trainer if kind is transformers.Trainer else kind
     checks.check_class(kind, Trainer)
-    build = kind.__init__  # type: ignore[misc]
+    build = kind.__init__
 
     @wraps(build)
     def build_on_host(self: Any, *more: Any, **named: Any) -> None:
-        args = named.get("args", next(iter(more[1:]), None))
+        args: Any = named.get("args", next(iter(more[1:]), None))
         if isinstance(named.get("model", next(iter(more), None)), str) and hasattr(args, "model_init_kwargs"):
             args.model_init_kwargs = {"device_map": None, **(args.model_init_kwargs or {})}  # TRL would fill all GPUs
         build(self, *more, **named)
