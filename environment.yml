@@ -50,3 +50,4 @@ dependencies:
       - "wandb>=0.22.3"
       - "mlflow-skinny>=3.5"
       - "trl>=0.29"
+      - "accelerate>=1.4"
