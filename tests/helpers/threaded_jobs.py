@@ -39,6 +39,9 @@ class FakeLauncher:
             raise ConnectionError(f"no launcher publishes {key!r}")
         return self._addresses[key]
 
+    def peek(self, keys: list[str]) -> list[str]:
+        return [self._addresses.get(key, "") for key in keys]
+
     def __getattr__(self, name: str) -> Any:
         return lambda *values, **more: None
 

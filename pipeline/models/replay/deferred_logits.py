@@ -93,11 +93,13 @@ def _forward(head: Any, input: Tensor) -> Tensor:
         return F.linear(input, head.weight, head.bias)
     kind = input.device.type
     casts = torch.is_autocast_enabled(kind) and input.dtype is not torch.float64
-    # Views keep this forward's weights, whichever memory the parameters have when the loss is computed.
-    hidden, weight, bias = (
-        each if each is None else each.to(torch.get_autocast_dtype(kind) if casts else each.dtype).view(each.shape)
-        for each in (input.clone(memory_format=torch.contiguous_format), head.weight, head.bias)
-    )
+
+    def view(tensor: Tensor) -> Tensor:
+        """Keep this forward's values, whichever memory the parameters have when the loss is computed."""
+        return tensor.to(torch.get_autocast_dtype(kind) if casts else tensor.dtype).view(tensor.shape)
+
+    hidden, weight = view(input.clone(memory_format=torch.contiguous_format)), view(head.weight)
+    bias = None if head.bias is None else view(head.bias)
     return _HeadCall(hidden, weight, bias, uses).defer(hidden, hidden.dim() - 1, hidden.dtype)
 
 
