@@ -4,7 +4,7 @@ runner.py starts a probe (probe.py) on every host, over ssh where needed, and se
 
     host info    versions, network, GPUs, limits      host_info.py
     link         latency and bandwidth to a host      link_benchmark.py
-    NCCL         a round trip between GPUs            nccl_ranks.py
+    NCCL         a round trip between GPUs            pipeline/cluster/nccl_check.py
 
 checks.py turns the replies into one line per check, with a remedy where something is wrong.
 """

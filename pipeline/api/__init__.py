@@ -1,1 +1,1 @@
-"""The Python API that `heturun` exports: cut a model, and train it."""
+"""The Python API that `heturun` exports: cut, train, evaluate and export a model, and generate with it."""

@@ -118,7 +118,7 @@ class Lockstep(TorchFunctionMode):
         return [self._names[id(each)] for each in tensors_in(value) if id(each) in self._names]
 
     def _gather_on_one(self, names: Sequence[str]) -> int:
-        """Return the stage that holds most of these weights, having lent it the others for the length of the call."""
+        """Return the stage that holds most of these weights, having sent it copies of the others for this call."""
         sizes = Counter[int]()
         for stage, size in (self._holders[name] for name in names):
             sizes[stage] += size

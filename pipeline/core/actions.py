@@ -119,7 +119,7 @@ class Op(str, Enum):
     RECV_GRADIENT = "RG", Traits(receives="G", hop=+1, waits=True)
     SEND_TIED_GRADIENT = "ST", Traits(sends="T")  # of a parameter that another worker owns
     RECV_TIED_GRADIENT = "RT", Traits(receives="T", waits=True)
-    SEND_TIED_WEIGHT = "SW", Traits(sends="W")  # of a parameter that another worker borrows
+    SEND_TIED_WEIGHT = "SW", Traits(sends="W")  # from its owner to a worker with a copy
     RECV_TIED_WEIGHT = "RW", Traits(receives="W", waits=True)
     # under NCCL: launch the transfers to a peer, from it, or both (`schedules/launch_order.py`)
     EXCHANGE_SEND = "XS", Traits(launches_sends=True)

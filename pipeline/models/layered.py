@@ -56,7 +56,7 @@ class LayeredModel:
     Attributes:
         sample: batch size -> inputs of the first block, on the CPU, the same at every call.
         reference_cut: body blocks per stage in SDPipe's partition of this model into four stages, or None.
-        ties: full name of a tied (borrowed) parameter -> full name of its owner. The borrower is built with its own
+        ties: full name of a tied parameter's copy -> full name of its owner. The copy's block is built with its own
             parameter of the same shape. A worker that holds both replaces it (`tie`); otherwise the two are kept equal.
             Blocks that hold the same Parameter object need no entry.
         config: the entries of a transformers config.json for the same model.
@@ -102,7 +102,7 @@ class LayeredModel:
         return self._outline.prebuilt
 
     def scratch(self, device: torch.device) -> AbstractContextManager[Iterator[nn.Module]]:
-        """Lend out the blocks one by one on `device`, for measurements that must not affect training.
+        """Provide the blocks one by one on `device`, for measurements that must not affect training.
 
         A block may be used until the next one is taken.
         """
@@ -276,7 +276,7 @@ def owner_of(model: LayeredModel, name: str) -> str:
 
 
 def tie(model: LayeredModel, modules: Sequence[nn.Module], *, start: int = 0) -> tuple[str, ...]:
-    """Replace each borrowed parameter by its owner if both are in `modules`; return the names that were replaced."""
+    """Replace each tied parameter's copy by its owner if both are in `modules`; return the replaced names."""
     done = []
     for borrower in model.ties:
         here = locate(model, modules, borrower, start=start)

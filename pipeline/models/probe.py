@@ -69,7 +69,7 @@ class _Original:
 
 
 class Probe(TorchFunctionMode):
-    """Lends out a model for trial runs; see the module's docstring.
+    """Sets a model up for trial runs, and restores it; see the module's docstring.
 
         with Probe(model, device, {"loss": loss}).open() as probe:
             probe.load(layer.parameters())      these have values until `unload`
@@ -291,7 +291,7 @@ def _same(one: Tensor, other: Tensor) -> bool:
 
 @contextmanager
 def scratch(module: nn.Module, device: torch.device) -> Iterator[nn.Module]:
-    """Lend out a whole module, with copies of all its weights on `device`."""
+    """Set a whole module up for a trial run, with copies of all its weights on `device`."""
     with Probe(module, device).open() as probe:
         probe.load((*module.parameters(), *module.buffers()))
         yield module

@@ -165,10 +165,11 @@ class BlockCost:
 
 @dataclass(frozen=True)
 class TiedSize:
-    """A tied parameter, which counts in the `parameter_bytes` of both its first user (`owner`) and a `borrower`.
+    """A tied parameter, which counts in the `parameter_bytes` of its first user (`owner`) and of a block with a copy.
 
     Attributes:
-        name: the parameter's name, the same in the entries of all its borrowers.
+        borrower: the block with the copy.
+        name: the parameter's name, the same in the entries of all its copies.
         frozen: it is not trained, and so not sent.
     """
 

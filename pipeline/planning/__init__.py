@@ -1,1 +1,1 @@
-"""The search of `heturun plan`: the fastest layout, partition, schedule and synchroniser for heterogeneous devices."""
+"""The cost model of stages, the automatic partition and micro-batch count, and the search of `heturun plan`."""

@@ -157,7 +157,7 @@ def with_transfers(order: Iterable[Action], worker: int, spec: PipelineSpec) -> 
 
 
 def with_borrowed_weights(order: Iterable[Action], owner: Iterable[Action], link: int = 0) -> Program:
-    """Add the borrower's side of a tied-weight link: send gradients at every update, and receive new weights.
+    """Add the copy's side of a tied-weight link: send gradients at every update, and receive new weights.
 
     Each forward must use the weight version that the owner's forward used, which is found by following `owner`, the
     owner's order. With several stages per worker, the two n-th forwards may be of different micro-batches, but they are

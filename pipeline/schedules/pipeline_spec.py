@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from pipeline.core.actions import Action
 
-TieLink = tuple[int, int]  # (owner, borrower): two workers that share tied parameters
+TieLink = tuple[int, int]  # two workers: the owner of tied parameters, and one with copies of them
 
 
 class Partner(NamedTuple):

@@ -75,7 +75,7 @@ def _in_launch_order(program_of: Callable[[int], Program], spec: PipelineSpec, w
 
 def _unordered(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterable[int]) -> Program:
     order = updates_of(schedule, spec, worker, feed)
-    for link, (owner, borrower) in enumerate(spec.links):  # sends first: two workers may borrow from each other
+    for link, (owner, borrower) in enumerate(spec.links):  # sends first: links may run in both directions
         if worker == borrower:
             order = with_borrowed_weights(order, updates_of(schedule, spec, owner, feed), link)
     for link, (owner, _) in enumerate(spec.links):

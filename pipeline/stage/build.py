@@ -36,7 +36,7 @@ def bounds(counts: Sequence[int], stage: int) -> tuple[int, int]:
 def ties_of(
     model: LayeredModel, counts: Sequence[int], *, stages_per_worker: int = 1, v_shaped: bool = False
 ) -> tuple[Tie, ...]:
-    """Return one `Tie` per shared parameter and worker that borrows it under this partition.
+    """Return one `Tie` per shared parameter and worker that holds a copy of it under this partition.
 
     Raises:
         UserError: the partition separates two uses of one norm layer.

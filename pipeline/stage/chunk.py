@@ -28,7 +28,7 @@ class InFlight:
     inputs: Tensors
     outputs: Tensors  # with their graph; empty while they wait to be recomputed
     version: Version
-    loans: Sequence[Tensor]  # the versions of borrowed parameters that its forward used
+    loans: Sequence[Tensor]  # the copies of other workers' tied parameters that its forward used
     targets: Tensors = ()
     counts: Any = None
     postponed: WeightGradients | None = None  # between the halves of a split backward

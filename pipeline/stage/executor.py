@@ -444,7 +444,7 @@ class Executor:
             borrowed.receive(value)
 
     def share_tied_weight(self, number: int) -> None:
-        """Send the newest tied parameters to their borrowers. All workers call this, between two programs."""
+        """Send the newest tied parameters to the workers with copies. All workers call this, between two programs."""
         for link, (owner, borrower) in enumerate(self._links):
             if self.position == owner:
                 self._send_tied_weight(Action(Op.SEND_TIED_WEIGHT, number, link))

@@ -140,7 +140,7 @@ def estimate_memory(
 def bytes_by_link(
     tied: Sequence[TiedSize], blocks: Sequence[str], counts: Sequence[int], spec: PipelineSpec
 ) -> dict[TieLink, int]:
-    """Return the bytes of tied parameters per (owner, borrower) link, for these blocks partitioned into `counts`."""
+    """Return the bytes of tied parameters per link from owner to copy, for these blocks partitioned into `counts`."""
     stages = (stage for stage, count in enumerate(counts) for _ in range(count))
     worker = {name: spec.worker_of(stage) for name, stage in zip(blocks, stages, strict=True)}
     sent = {(worker[each.owner], worker[each.borrower], each.name): each.nbytes for each in tied if not each.frozen}

@@ -282,7 +282,7 @@ class Stage:
 
     @contextmanager
     def _weights_of(self, entry: InFlight) -> Iterator[None]:
-        """Install the weights that a micro-batch's forward used; on exit, collect the borrowed ones' gradients."""
+        """Install the weights that a micro-batch's forward used; on exit, collect the gradients of tied copies."""
         for loan, value in zip(self.borrowed, entry.loans, strict=True):
             loan.leaf.data, loan.leaf.grad = value, loan.gradient
         with self.weights.installed(entry.version):
@@ -562,7 +562,7 @@ class Stage:
             module.train(training)
 
     def add_tied_gradient(self, name: str, gradient: Tensor) -> None:
-        """Add a borrower's gradient of a parameter, which is empty if it has none; after the last, run its hooks."""
+        """Add the gradient of a tied parameter's copy, which is empty if it has none; after the last, run its hooks."""
         weights, slot = self.weights, self.weights.slot_of[name]
         if gradient.numel():
             weights.add_gradient(slot, gradient)
@@ -630,7 +630,7 @@ class Stage:
         return {name: copies[name] if name in copies else copied(tensor) for name, tensor in live.items()}
 
     def borrowed_state(self) -> dict[str, Tensor]:
-        """Return the borrowed parameters as targets for loading weights, keyed by 'model.' + the owner's name."""
+        """Return the copies of tied parameters as targets for loading, keyed by 'model.' + the owner's name."""
         return flattened({f"model.{loan.owner_name}": loan.value for loan in self.borrowed})
 
     def frozen_copies(self) -> dict[str, Tensor]:

@@ -1,8 +1,8 @@
-r"""Tied parameters that several workers use: the owner trains them, and the borrowers hold read-only copies.
+r"""Tied parameters that several workers use: the owner trains them, and the others hold read-only copies.
 
     owner      F0 B0 ------- + -- update --- F1       updates with the sum of all gradients
                             /             \
-    borrower   F0 B0 gradient              F1         uses the version that the owner's forward used
+    copy       F0 B0 gradient              F1         uses the version that the owner's forward used
 
 The owner is the worker of the first block that uses the parameter. All parameters that one worker shares with another
 are sent in one message, over a *link*. A frozen parameter never changes, so it is not sent. Nor is one that only
@@ -30,7 +30,7 @@ MAX_SEPARATE_BYTES = 32 << 20  # of a tied parameter whose gradient each stage o
 
 @dataclass(frozen=True)
 class Tie:
-    """A parameter that `borrower` gets from `owner`, with its name in checkpoints and its name at the borrower."""
+    """A parameter of `owner` of which `borrower` holds a copy, with its name in checkpoints and the copy's name."""
 
     owner: int
     borrower: int
@@ -40,7 +40,7 @@ class Tie:
 
 
 def links_of(ties: Iterable[Tie]) -> tuple[TieLink, ...]:
-    """Return the sorted (owner, borrower) pairs of workers that exchange tied parameters."""
+    """Return the sorted pairs of workers that exchange tied parameters: the owner, and one with copies."""
     return tuple(sorted({(tie.owner, tie.borrower) for tie in ties if not tie.frozen}))
 
 
@@ -91,7 +91,7 @@ def borrow(
 
 
 class LocalTies:
-    """The trained parameters that several stages of one worker share, and that it lends to no other worker.
+    """The trained parameters that several stages of one worker share, and of which no other worker has a copy.
 
     As between workers, their hooks see the whole gradient of an update. Each stage also adds up its part separately,
     which gives the same bits under any placement, unless the parameter is too large for a second gradient.

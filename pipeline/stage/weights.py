@@ -14,7 +14,7 @@ unless its block's code may unfreeze it later.
 The modules keep their Parameter objects, so hooks, closures and optimisers that refer to them stay valid. Installing a
 version points their `.data` at its buffer; a backward installs the version of its forward again. Each version also has
 private leaves over the same memory, by which the newest can be written while another is installed. An update whose
-gradients are still arriving is applied to each leaf when a forward reaches it (`deferred_update.py`).
+gradients are still arriving is applied to each leaf when a forward reaches it (`DeferredUpdate`).
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ class Weights:
 
     Args:
         modules: (prefix, module) pairs; a parameter's full name is prefix + local name.
-        exclude: full names of borrowed parameters.
+        exclude: full names of tied parameters that another worker owns.
         owners: secondary name of a tied parameter -> the name of its slot.
         unfreezable: full names of frozen parameters that get a slot anyway.
 

@@ -249,7 +249,7 @@ class CheckpointManager:
         """Write the per-replica checkpoints, then the shared one, at the sync point after `batches` batches.
 
         They are written in the background, except at the end of the run, if pipelines are `stopping` on a signal, and
-        for a task with `listen`, whose writer may read the checkpoint at its next event.
+        for a task with `make_writer`, whose writer may read the checkpoint at its next event.
 
         Raises:
             UserError: writing failed before the end of the run, and --checkpoint-errors is stop.

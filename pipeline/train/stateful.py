@@ -14,7 +14,7 @@
 
 Tensors are named by parameter, so that a run with another partition finds its part. Shared state is equal on all
 replicas at a sync point. Of the rest, a checkpoint holds the writer pipeline's, and all replicas resume from that
-unless they have saved their own (`checkpointing/manager.py`). A synchroniser's step count follows from the position in
+unless they have saved their own (`checkpoint_manager.py`). A synchroniser's step count follows from the position in
 the data.
 """
 

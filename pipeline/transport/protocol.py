@@ -189,7 +189,7 @@ class WorkerId:
     def lost(
         self, source: int, channel: str, microbatch: int, timeout_s: float, why: str = "", *, late: bool = True
     ) -> PeerLost:
-        """Build the error for a missing message: `Overdue` after a timeout (`late`), `PeerLost` for a broken link."""
+        """Build the error for a missing message: `PeerOverdue` after a timeout (`late`), else `PeerLost`."""
         where = f" ({self.hosts[source]})" if source < len(self.hosts) else ""
         return (PeerOverdue if late else PeerLost)(
             f"{self} waited {round(timeout_s, 1):g} s for {CHANNELS[channel[0]]} "

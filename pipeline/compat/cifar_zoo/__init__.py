@@ -1,7 +1,6 @@
 """The command lines of the CIFAR zoo (torch_dist_lab, with bearpaw's models); see examples/cifar_zoo/.
 
-flags.py           every flag of the zoo, and the recipes of its README
-translate.py       flags -> `Settings`
+translate.py       every flag of the zoo, and the recipes of its README; flags -> `Settings`
 log_format.py      training events -> the zoo's log lines and log.txt
 checkpoint_dir.py  the directory named by -c: checkpoints, the best checkpoint, log.txt
 hosts.py           horovodrun's -np and -H -> a host per process

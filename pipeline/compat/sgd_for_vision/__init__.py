@@ -1,7 +1,6 @@
 """The command lines of Distributed SGD for Computer Vision, a local SGD code base; see examples/local_sgd/.
 
-flags.py       every flag of its cifar.py and imagenet.py, in both spellings
 launch.py      which processes a command starts, and their rendezvous address
-translate.py   flags -> `Settings`
+translate.py   every flag of its cifar.py and imagenet.py, in both spellings; flags -> `Settings`
 log_format.py  training events -> its log lines
 """

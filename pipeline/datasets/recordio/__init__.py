@@ -1,9 +1,8 @@
 """Read and write MXNet's RecordIO, which packs many images into one file (`--dataset recordio`).
 
-container.py      the byte format of a .rec
 record.py         an image record: label, ID, JPEG
 index_files.py    the .idx and .lst text files
-files.py          random access to the records of open files
+files.py          the byte format of a .rec; random access to its records
 sharding.py       ImageRecordIter's shards and batches
 augment.py        ImageRecordIter's augmentation
 images.py         records as a data set

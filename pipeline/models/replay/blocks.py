@@ -110,7 +110,7 @@ class Recipe:
 
     @contextmanager
     def scratch(self, device: torch.device) -> Iterator[Iterator[nn.Module]]:
-        """Lend out the blocks one by one in a trial; see `LayeredModel.scratch`."""
+        """Provide the blocks one by one in a trial; see `LayeredModel.scratch`."""
         conditions = Conditions(device)
         with trial_of(self.module(), self.loss, conditions) as trial, without_collectives(self.plan.is_traced):
             instance, probe = Instance(self, trial.model, device), trial.probe

@@ -119,7 +119,7 @@ def _refuse_backward(saved: None) -> Any:
 
 @contextmanager
 def trial_of(model: nn.Module, loss: Any, conditions: Conditions) -> Iterator[Trial]:
-    """Lend out a model for trial forwards of this loss function."""
+    """Set a model up for trial forwards of this loss function."""
     with Probe(model, conditions.device, {"loss": loss}).open() as probe:
         yield Trial(probe, conditions)
 

@@ -106,7 +106,7 @@ class Communicator(ABC):
 
     @abstractmethod
     def _rpc(self, peer: Peer, purpose: str, within_s: float | None = None) -> AbstractContextManager[RpcConnection]:
-        """Borrow a connection exclusively. The caller must read all its replies. Raises as `ask`.
+        """Hold a connection exclusively. The caller must read all its replies. Raises as `ask`.
 
         `within_s` is the timeout of a new connection; it defaults to `timeout_s`.
         """

@@ -83,7 +83,7 @@ class OutgoingConnection:
 
     @contextlib.contextmanager
     def use(self) -> Iterator[socket.socket]:
-        """Borrow the connected socket exclusively; raises `OSError` if it cannot connect."""
+        """Hold the connected socket exclusively; raises `OSError` if it cannot connect."""
         try:
             with self._using:
                 if not self._ready:

@@ -1,4 +1,4 @@
-"""The group scheduler: single decisions, and invariants under random events. `test_virtual_jobs` has whole jobs."""
+"""The group scheduler: single decisions, and invariants under random events. `test_des_jobs` has whole jobs."""
 
 from __future__ import annotations
 
