@@ -198,7 +198,7 @@ def terminal_width(reports: Sequence[RankReport]) -> int:
     if (columns := os.environ.get(COLUMNS, "")).isdigit():
         prefixes = (len(f"[{report.host}/{report.stage}/{report.pipeline}] ") for report in reports)
         return max(1, int(columns) - max(prefixes, default=0))  # the launcher puts one before each line
-    return shutil.get_terminal_size((0, 0)).columns
+    return 0 if "HETURUN_CONTROL" in os.environ else shutil.get_terminal_size((0, 0)).columns
 
 
 def write_reports(
