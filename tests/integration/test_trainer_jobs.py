@@ -101,6 +101,7 @@ def test_scripts_give_the_results_of_the_stock_classes(tmp_path, stock, flags):
     assert "'timeout': 'mine'" in (out / "prepared").read_text() and "placement" not in (out / "prepared").read_text()
 
     assert seen(out / "classification", 0)["steps"] < 40  # it has stopped early
+    assert transformers.AutoConfig.from_pretrained(out / "classification").problem_type == "single_label_classification"
     checkpoint = out / "causal" / "checkpoint-2"
     loaded = transformers.AutoModelForCausalLM.from_pretrained(checkpoint)
     expected = transformers.AutoModelForCausalLM.from_pretrained(reference / "causal" / "checkpoint-2")

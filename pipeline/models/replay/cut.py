@@ -201,6 +201,8 @@ def _cut(
             plan, example, conditions = _on_an_example(plan_of, batches, options)
     else:
         plan, example, conditions = single_block(template), batches.example, options.conditions
+    if plan.problem_type and options.in_place:  # only the last stage would note it, and any rank may save the config
+        vars(template.config)["problem_type"] = plan.problem_type
     recipe = Recipe(
         template=template, in_place=options.in_place, plan=plan, batches=batches, loss=loss, stored=stored,
         example=example, conditions=conditions, checks=options.check, head=head,

@@ -71,6 +71,7 @@ class Plan:
         counters: the tensors of units, outside the state dict, that every forward changes.
         written: the tensors outside the state dict that a forward writes to.
         evaluation_error: why the model cannot be evaluated in stages, or "" if it can; None if that was not tried.
+        problem_type: what a classifier of transformers has inferred from its labels, and noted in its config.
     """
 
     units: list[str]
@@ -96,6 +97,7 @@ class Plan:
     counters: set[str] = field(default_factory=set)
     written: set[str] = field(default_factory=set)
     evaluation_error: str | None = None
+    problem_type: str | None = None
 
     @property
     def outer_changes(self) -> list[str]:

@@ -81,6 +81,8 @@ class Tracer(Run):
         with trial.forward(), self._watch.watching():
             self(batches, loss, trial.on_device(example))
         self.changed = self._before.changes()
+        if any(key == "problem_type" for _, key in self.changed.values()):
+            self._plan.problem_type = getattr(getattr(trial.model, "config", None), "problem_type", None)
         if self.temporary:
             lasting = self._before.changes(Reachable(trial.model, {"loss": loss}).holders)
             self.temporary = {  # keys that are not names, such as the numbers of hooks, differ in the next forward
