@@ -1,1 +1,10 @@
 """`heturun.Trainer`: the Trainer of transformers, whose steps run in a `heturun.Pipeline`."""
+
+from importlib.util import find_spec
+
+from pipeline.api.job import report_uncaught_errors
+from pipeline.errors import UserError
+
+if find_spec("accelerate") is None:
+    report_uncaught_errors()
+    raise UserError("heturun.Trainer needs accelerate, as transformers' own does; pip install accelerate on every host")

@@ -14,14 +14,15 @@ from pipeline.errors import UserError
 from pipeline.sync.config import selecting_option
 
 TESTED_VERSIONS = "5.27"  # of transformers
-RELIED_ON = {  # the methods of transformers.Trainer that are overridden or called -> their parameters
-    "compute_loss": "model inputs return_outputs num_items_in_batch",
+RELIED_ON = {  # the methods of Trainer that are overridden or called -> their parameters; "..." allows more
+    "compute_loss": "model inputs return_outputs num_items_in_batch ...",
     "training_step": "model inputs num_items_in_batch",
     "get_total_train_batch_size": "args",
-    "_get_num_items_in_batch": "batch_samples device",
-    "_prepare_inputs": "inputs",
+    "_get_num_items_in_batch": "batch_samples device ...",
+    "_prepare_inputs": "inputs ...",
     "_move_model_to_device": "model device",
-    "_maybe_log_save_evaluate": "tr_loss grad_norm model trial epoch ignore_keys_for_eval start_time learning_rate",
+    "evaluation_loop": "dataloader description prediction_loss_only ignore_keys metric_key_prefix",
+    "_maybe_log_save_evaluate": "...",
     "_save": "output_dir state_dict",
     "_save_checkpoint": "model trial",
     "_save_optimizer_and_scheduler": "output_dir",
@@ -76,11 +77,23 @@ def check_transformers() -> None:
     called = {name for method in methods for name in method.__code__.co_names}
     for name, parameters in RELIED_ON.items():
         method = getattr(transformers.Trainer, name, None)
-        if method is None or name not in called or list(inspect.signature(method).parameters)[1:] != parameters.split():
+        if method is None or name not in called or not _takes(method, parameters.split()):
             raise UserError(
                 f"Trainer.{name} has changed in transformers {transformers.__version__}, and heturun.Trainer relies on "
                 f"it; install a tested version ({TESTED_VERSIONS}), or use heturun.fit"
             )
+
+
+def _takes(method: Any, expected: list[str]) -> bool:
+    """Whether a method has these parameters. After others, "..." stands for optional ones; alone, for any."""
+    found = list(inspect.signature(method).parameters.values())[1:]
+    if expected[-1:] == ["..."]:
+        expected = expected[:-1]
+        required = [
+            each for each in found[len(expected) :] if each.default is each.empty and each.kind != each.VAR_KEYWORD
+        ]
+        found = found[: len(expected)] + (required if expected else [])
+    return [each.name for each in found] == expected
 
 
 def check_class(kind: type, adapter: type) -> None:

@@ -14,7 +14,7 @@ import os
 import shutil
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial, wraps
 from itertools import cycle, islice
 from pathlib import Path
@@ -27,6 +27,7 @@ from accelerate.utils import send_to_device
 from accelerate.utils.memory import clear_device_cache
 from torch import Tensor, nn
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME, TRAINER_STATE_NAME, TRAINING_ARGS_NAME
+from transformers.trainer_pt_utils import find_batch_size
 from transformers.trainer_utils import has_length
 from transformers.utils import SAFE_WEIGHTS_NAME
 from typing_extensions import override
@@ -276,12 +277,24 @@ class Trainer(transformers.Trainer):
         job.synchronise()
         loss_only = self.args.prediction_loss_only if prediction_loss_only is None else prediction_loss_only
         shared = self._predicting_ahead(dataloader, loss_only, ignore_keys)
-        with job.evaluating(), shared if self._may_share(dataloader) else nullcontext():
+        with job.evaluating(), shared if self._may_share(dataloader) else self._counting_samples(dataloader):
             output: Any = super().evaluation_loop(dataloader, description, loss_only, ignore_keys, metric_key_prefix)
         numbers = {name: value for name, value in output.metrics.items() if isinstance(value, int | float)}
         output.metrics.update(job.reference(numbers))  # devices may round differently, and all must decide alike
         self._follow_main()
         return output
+
+    def _counting_samples(self, loader: Any) -> AbstractContextManager[None]:
+        """Weight the loss of a stream's last batch by its samples, as the loader that dispatches batches does."""
+        if has_length(loader) or not hasattr(loader, "remainder"):
+            return nullcontext()
+        predict = self.prediction_step
+
+        def prediction_step(model: nn.Module, inputs: Any, *more: Any, **named: Any) -> Any:
+            loader.remainder = find_batch_size(inputs) or -1
+            return predict(model, inputs, *more, **named)
+
+        return replaced(self, prediction_step=prediction_step)
 
     def _may_share(self, loader: Any) -> bool:
         """Whether the pipelines may divide an evaluation: none may be lost, and no subclass sees the batches."""

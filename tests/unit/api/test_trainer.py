@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import runpy
+import sys
 
 import pytest
 import torch
@@ -218,3 +220,28 @@ def test_a_changed_method_of_transformers_is_named(monkeypatch):
     monkeypatch.setattr(transformers.Trainer, "_save_rng_state", lambda self, output_dir, more: None)
     with pytest.raises(UserError, match=r"Trainer\._save_rng_state has changed in transformers 5"):
         make(heturun.Trainer)
+
+
+def test_a_further_parameter_is_refused_only_if_it_would_break_a_call(monkeypatch):
+    monkeypatch.setattr(transformers.Trainer, "_maybe_log_save_evaluate", lambda self, new: self._save_checkpoint())
+    monkeypatch.setattr(transformers.Trainer, "_prepare_inputs", lambda self, inputs, more=None: inputs)
+    make(heturun.Trainer)
+    monkeypatch.setattr(transformers.Trainer, "_prepare_inputs", lambda self, inputs, more: inputs)
+    with pytest.raises(UserError, match=r"Trainer\._prepare_inputs has changed"):
+        make(heturun.Trainer)
+
+
+def test_a_missing_accelerate_is_named(monkeypatch):
+    package = sys.modules[heturun.Trainer.__module__.rpartition(".")[0]]
+    monkeypatch.setitem(sys.modules, "accelerate", None)
+    with pytest.raises(UserError, match="pip install accelerate"):
+        runpy.run_path(package.__file__)
+
+
+def test_the_last_batch_of_a_stream_counts_by_its_samples_in_the_evaluation_loss():
+    class Equal(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return ({"input_ids": ids[:4], "labels": ids[:4]} for ids in sequences(9, 0))
+
+    stock, ours = (make(kind, model=llama).evaluate(Equal()) for kind in (transformers.Trainer, heturun.Trainer))
+    assert ours["eval_loss"] == pytest.approx(stock["eval_loss"], abs=1e-6)
