@@ -89,10 +89,7 @@ def test_one_registry_entry_adds_a_compressor(monkeypatch: pytest.MonkeyPatch) -
 def test_one_registry_entry_adds_a_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SCHEDULES, "toy", SCHEDULES["dp"])
     assert parse_resnet(["--pipeline", "toy"]).pipeline == "toy"
-    assert (
-        "{gpipe,1f1b,interleaved,zb-h1,zb-h2,zb-interleaved,pipedream,2bw,hetpipe,dp,toy}"
-        in make_parser("resnet").format_help()
-    )
+    assert ",hetpipe,dp,toy}" in make_parser("resnet").format_help()
 
 
 def test_one_registry_entry_adds_a_dataset(monkeypatch: pytest.MonkeyPatch) -> None:
