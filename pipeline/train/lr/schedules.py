@@ -143,7 +143,8 @@ def make_learning_rate(
     }
     schedule = schedules[settings.lr_schedule]()
     if settings.optimizer != "lbsgd":
-        return warm_up(lr, updates=warmup, start=settings.warmup_from, then=schedule)
+        as_trainer = settings.lr_schedule == "linear" or settings.warmup_ratio is not None
+        return warm_up(lr, updates=warmup, start=settings.warmup_from, then=schedule, first=0 if as_trainer else 1)
     growth = multipliers(settings, batches_per_epoch=batches_per_epoch or updates_per_epoch * settings.accumulate)
     return lambda update: schedule(update) * growth(update)
 
@@ -153,9 +154,9 @@ def default_milestones(length: int) -> tuple[int, ...]:
     return tuple(sorted({max(1, length // 2), max(1, 3 * length // 4)}))
 
 
-def warm_up(lr: float, *, updates: int, then: LearningRate, start: float = 0.0) -> LearningRate:
-    """Rise linearly from `start`, reaching `lr` at the last of `updates` updates; after that follow `then`."""
-    return lambda update: start + (lr - start) * (update + 1) / updates if update < updates else then(update)
+def warm_up(lr: float, *, updates: int, then: LearningRate, start: float = 0.0, first: int = 1) -> LearningRate:
+    """Rise from `start` to `lr` in `updates` equal parts, of which update 0 has `first`; after that follow `then`."""
+    return lambda update: start + (lr - start) * (update + first) / updates if update < updates else then(update)
 
 
 def constant(lr: float) -> LearningRate:

@@ -156,12 +156,19 @@ def test_columns_that_the_model_does_not_take_are_dropped_before_collators_of_tr
     assert "idx" in Collator(lambda samples: samples[0], model)(rows, [0, 1])
 
 
-@pytest.mark.parametrize("options", [{"warmup_ratio": 0.22, "epochs": 2}, {"warmup_steps": 0.22, "max_steps": 20}])
-def test_the_linear_schedule_decays_as_that_of_transformers_after_a_ratio_of_the_run(options):
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"warmup_steps": 5, "epochs": 2},
+        {"warmup_steps": 0.22, "max_steps": 20},
+        {"warmup_ratio": 0.22, "epochs": 2, "lr_schedule": "cosine"},
+    ],
+)
+def test_a_schedule_with_trainers_options_is_that_of_transformers(options):
     settings = resolve_options({"lr_schedule": "linear", "learning_rate": 1.0, **options}).settings
     ours = make_learning_rate(settings, updates_per_epoch=10, length=settings.max_steps)
-    theirs = hf.get_linear_schedule_with_warmup(torch.optim.SGD(linear().parameters()), 5, 20).lr_lambdas[0]
-    assert [ours(step) for step in range(20)] == pytest.approx([theirs(step + (step < 5)) for step in range(20)])
+    theirs = hf.get_scheduler(settings.lr_schedule, torch.optim.SGD(linear().parameters()), 5, 20).lr_lambdas[0]
+    assert [ours(step) for step in range(20)] == pytest.approx([theirs(step) for step in range(20)])
 
 
 def test_every_argument_of_trainer_is_an_option_or_gets_advice():
