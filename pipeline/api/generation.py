@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
+from pipeline.api.job import chief_host
 from pipeline.api.lockstep import Lockstep, checksum
 from pipeline.api.own_module import redirect_dispatch_hooks
 from pipeline.cluster.stage_link import StageLink
@@ -19,8 +20,10 @@ from pipeline.errors import PeerLost, UserError
 from pipeline.models.modes import saved_modes
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.tensor_access import tensors_in
+from pipeline.report.trackers import CLOSE_S
 from pipeline.train.worker import Worker
 
+MIN_PATIENCE_S = 30.0
 _ALL_RANKS = "all ranks of a pipeline must call it, so branch on is_main only to print the result"
 
 
@@ -44,6 +47,7 @@ class Generation:
         if trainer is not None and isinstance(cut, CutModel) and (for_forward or hasattr(model, "generate")):
             self._plan, self._borrowed = cut.recipe.plan, {id(loan.leaf) for loan in trainer.stage.borrowed}
             self._link = None if trainer.world.pipeline_group() is None else StageLink(trainer.world)
+            self._patience_s = _patience_s(trainer)
 
     def announce(self, call: Call) -> None:
         """Tell the pipeline's other ranks of a call other than `generate`, which a rank that is in there must know.
@@ -86,9 +90,13 @@ class Generation:
     def _meet(self, link: StageLink, fingerprint: int, join_export: Callable[[], object]) -> None:
         while True:
             try:
-                calls, fingerprints = zip(*link.gather([Call.GENERATE, fingerprint]), strict=True)
+                rows = link.gather([Call.GENERATE, fingerprint], timeout_s=self._patience_s)
             except PeerLost as error:
-                raise UserError(f"generate was not called on every stage ({error}); {_ALL_RANKS}") from None
+                raise UserError(
+                    f"generate was not called on every stage ({error}); {_ALL_RANKS}; if they only come later than "
+                    f"{self._patience_s:g} s, raise --timeout"
+                ) from None
+            calls, fingerprints = zip(*rows, strict=True)
             if Call.EXPORT not in calls:
                 break
             join_export()
@@ -96,6 +104,19 @@ class Generation:
             raise UserError(f"generate was called on stage {link.rank}, not on {calls.index(Call.OTHER)}; {_ALL_RANKS}")
         if len(set(fingerprints)) > 1:
             raise UserError("generate has other arguments on another stage; give all ranks of a pipeline the same")
+
+
+def _patience_s(trainer: Worker) -> float:
+    """Return how long this rank waits for the others to call `generate`.
+
+    The main stage is the one that calls it alone by mistake, so it gives up early. It is also the one that is late for
+    a good reason, such as an export, so the others wait for the whole timeout.
+    """
+    world, chief = trainer.world, chief_host(trainer.world)
+    if world.stage != min(range(world.num_stages), key=lambda stage: world.row[stage].host != chief):
+        return world.timeout_s
+    closing_s = CLOSE_S if trainer.settings.report_to else 0.0  # by which the logging rank may leave `fit` later
+    return min(world.timeout_s, max(MIN_PATIENCE_S, world.timeout_s / 10) + closing_s)
 
 
 def labelled_prompt(

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch._C._distributed_c10d import AllgatherOptions
 
 from pipeline.cluster.authenticated_store import AuthenticatedStore
 from pipeline.cluster.world import World
@@ -36,10 +37,13 @@ class StageLink:
         store.detach()  # the next run of this process may need its port
         weakref.finalize(self, self._groups.clear)  # also at exit, where MPI would wait for a peer that waits here
 
-    def gather(self, numbers: Sequence[int]) -> list[list[int]]:
-        """Return every worker's integers, of which all give equally many."""
+    def gather(self, numbers: Sequence[int], *, timeout_s: float | None = None) -> list[list[int]]:
+        """Return every worker's integers, of which all give equally many; `timeout_s` replaces the job's timeout."""
+        options = AllgatherOptions()
+        if timeout_s is not None:
+            options.timeout = timedelta(seconds=timeout_s)
         found = torch.empty(self.size, len(numbers), dtype=torch.int64, device="cpu")
-        self._wait(self._groups[0].allgather([list(found)], [found.new_tensor(numbers)]))
+        self._wait(self._groups[0].allgather([list(found)], [found.new_tensor(numbers)], options))
         return found.tolist()
 
     def broadcast(self, data: Tensor | int, source: int) -> Tensor:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import copy
 import os
 import sys
+import time
+from pathlib import Path
 
 import pytest
 import torch
@@ -16,6 +18,7 @@ from torch.utils.data import SubsetRandomSampler
 
 import heturun
 from heturun.commands.export import main as export
+from pipeline.api import generation
 from pipeline.errors import PeerLost, UserError
 from tests.helpers.model_families import FAMILIES
 from tests.helpers.tiny_tokenizer import tiny_tokenizer
@@ -163,7 +166,20 @@ def after_fit():
         print("compared")
 
 
+def idle_peer():
+    """The other stage neither ends nor makes a call, until the main rank has had its error."""
+    generation.MIN_PATIENCE_S, model = 1.0, lively("gpt2")
+    result = heturun.fit(model, FAMILIES["gpt2"].batch(8, False), timeout=100, argv=FLAGS)
+    if result.is_main:
+        with pytest.raises(UserError, match=r"all ranks of a pipeline must call it.* later than 10 s"):
+            result.generate(**prompt_of("gpt2"), **LENGTH)
+        Path("refused").touch()
+        print("compared")
+    while not Path("refused").exists():
+        time.sleep(0.05)
+
+
 if __name__ == "__main__":
-    scenarios = {"misuse": misuse, "meta": before_any_step, "fit": after_fit, "loop": sampled_loop}
+    scenarios = {"idle": idle_peer, "misuse": misuse, "meta": before_any_step, "fit": after_fit, "loop": sampled_loop}
     for name in sys.argv[1].split(","):
         scenarios[name]() if name in scenarios else compare(name)

@@ -22,6 +22,7 @@ SCRIPT = str(Path(__file__).parents[1] / "helpers" / "generating_script.py")
         pytest.param(
             "llama+lora,t5,gemma2,bart,whisper,llava,meta,loop", 2, "--placement 2x1 --pipeline 1f1b-v", marks=thorough
         ),
+        pytest.param("idle", 2, "--placement 2x1", marks=thorough),
         pytest.param("loop", 4, "--placement 2x2 --preduce", marks=thorough),
         pytest.param("fit", 4, "--placement 2x2 --preduce", marks=thorough),
     ],
