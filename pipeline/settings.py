@@ -72,8 +72,6 @@ class Settings(  # fields, and so the groups of --help, come in the reverse orde
             raise UserError(
                 f"--eval-steps with --validate-every {self.validate_every}: both say when to validate; give one"
             )
-        if self.load_best_model_at_end and self.checkpoint is None and not self.evaluate:
-            raise UserError("--load-best-model-at-end needs --checkpoint DIR, where the best weights are kept")
         if self.compile and self.emulate is not None:
             raise UserError("--compile with --emulate: emulated stages cannot be compiled; give one")
         if self.compile and self.pipeline in ZERO_BUBBLE:

@@ -28,6 +28,7 @@ from pipeline.report.log_format import metrics_line
 from pipeline.report.metrics_logger import run_name
 from pipeline.report.training_log import NullTrainingLog, SynchronousExchange, TrainingLog
 from pipeline.schedules import program as schedules
+from pipeline.train.best_weights import BestWeights
 from pipeline.train.callbacks import TrainerControl
 from pipeline.train.evaluator import PredictionOutput, Shard, prefixed
 from pipeline.train.monitor import Monitor
@@ -57,7 +58,9 @@ class Trainer(Worker):
 
     @override
     def own_states(self) -> list[Stateful]:
-        return [self.monitor]
+        in_memory = self.settings.load_best_model_at_end and self.settings.checkpoint is None
+        self._best_weights = BestWeights(self.stage, self.guard) if in_memory and not self.settings.evaluate else None
+        return [self.monitor] if self._best_weights is None else [self.monitor, self._best_weights]
 
     def run(self) -> None:
         """Train from the current position to the end of the step schedule.
@@ -201,6 +204,9 @@ class Trainer(Worker):
         if not self.settings.evaluate and (line := self.lr_scheduler.after_validation(self.batches, results[0].sums)):
             self.log.info(line)
         self.monitor.evaluated(self.batches, metrics)
+        step = self.step_schedule.updates_after(self.batches)
+        if self._best_weights is not None and self.monitor.best.step == step:
+            self._best_weights.keep(step)
 
     def _save_unvalidated(self) -> None:
         if self.settings.checkpoint is not None and self.batches > self.step_schedule.start:
@@ -220,18 +226,23 @@ class Trainer(Worker):
     def _finish(self) -> None:
         """Load the best weights if that is asked for, and predict."""
         if self.settings.load_best_model_at_end:
-            self.collectives.barrier()  # the last checkpoint is complete
-            best = self.collectives.from_last_stage(self.monitor.best_checkpoint())
-            if best is not None:
-                self.checkpoints.load_weights(best[0])
-                self.monitor.loaded(best[1])
-                self.log.info(f"loaded the weights of {best[0]}")
-            if best is None or best[1] != self.monitor.best.step:
-                self.log.warning(
-                    "warning: no checkpoint has the weights of the best validation, so they are not loaded"
-                )
+            self._load_best()
         self._predict()
         self.monitor.end(self.batches)
+
+    def _load_best(self) -> None:
+        self.collectives.barrier()  # the last checkpoint is complete
+        best, kept = self.collectives.from_last_stage(self.monitor.best_checkpoint()), self._best_weights
+        if kept is not None and kept.step is not None and kept.step == self.monitor.best.step:
+            kept.restore()
+            best = f"step {kept.step}", kept.step
+        elif best is not None:
+            self.checkpoints.load_weights(best[0])
+        if best is not None:
+            self.monitor.loaded(best[1])
+            self.log.info(f"loaded the weights of {best[0]}")
+        if best is None or best[1] != self.monitor.best.step:
+            self.log.warning("warning: no checkpoint has the weights of the best validation, so they are not loaded")
 
     def _predict(self) -> None:
         test = self.task.evaluation.test

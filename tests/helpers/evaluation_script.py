@@ -169,6 +169,32 @@ def stopped():
     return summary(result, recorder)
 
 
+def best_in_memory():
+    """As in `best`, the first validation is the best, but there are no checkpoints."""
+    result = fit(test=HELD_OUT, epochs=2, eval_steps=2, greater_is_better=True, load_best_model_at_end=True)
+    return summary(result, Recorder())
+
+
+def best_adapter():
+    """LoRA on a tied model that init= fills. The first validation is the best; its results are to come back."""
+    from peft import LoraConfig, get_peft_model
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    torch.manual_seed(0)
+    config = GPT2Config(vocab_size=23, n_embd=8, n_layer=2, n_head=2, n_positions=4, bos_token_id=0, eos_token_id=0)
+    GPT2LMHeadModel(config).save_pretrained(base := f"base-{RANK}")
+    with torch.device("meta"):
+        model = get_peft_model(GPT2LMHeadModel(config), LoraConfig(r=2, fan_in_fan_out=True, task_type="CAUSAL_LM"))
+    rows, recorder = {"input_ids": TOKENS, "labels": TOKENS}, Recorder()
+    options = {"max_steps": 3, "eval_steps": 1, "learning_rate": 0.05, "batch_size": 4, "callbacks": [recorder]}
+    options |= {"compute_metrics": lambda found: {"score": -len(recorder.steps("evaluate"))}, "init": base}
+    result = heturun.fit(
+        model, rows, val=rows, test=rows, metric_for_best_model="score", load_best_model_at_end=True, **options
+    )
+    logits = result.model(TOKENS).logits.detach() if result.is_main else None
+    return {"losses": result.val_losses, "metrics": result.metrics, "found": result.predictions, "logits": logits}
+
+
 def make_t5():
     from transformers import T5Config, T5ForConditionalGeneration
 

@@ -101,6 +101,27 @@ def test_a_stop_on_the_logging_rank_ends_all_ranks_at_one_step(tmp_path, launche
 
 
 @thorough
+@pytest.mark.parametrize("flags", ["--pipeline pipedream", "--pipeline 1f1b --preduce"])
+def test_the_best_weights_in_memory_reach_the_stage_that_borrows_a_tied_one(tmp_path, flags):
+    ranks = results(tmp_path, "best_in_memory", flags)
+    model = exported(tmp_path)
+    expected = plain_metrics(model, HELD_OUT, "eval_") | plain_metrics(model, HELD_OUT, "test_")
+    for rank in ranks:
+        assert rank["best_global_step"] == 2 < rank["steps"]
+        assert rank["metrics"] == pytest.approx(expected, abs=1e-5)
+
+
+@thorough
+@pytest.mark.parametrize("flags", ["", "--checkpoint checkpoints"])
+def test_the_best_adapter_is_loaded_beside_frozen_weights_that_are_not_stored(tmp_path, flags):
+    ranks = results(tmp_path, "best_adapter", f"--pipeline 1f1b {flags}", layout="2x1")
+    for rank in ranks:
+        assert rank["metrics"]["test_loss"] == pytest.approx(rank["losses"][0], abs=1e-6)
+        assert rank["metrics"]["test_loss"] != pytest.approx(rank["losses"][-1], abs=1e-5)
+        assert_close(torch.tensor(rank["found"]), ranks[0]["logits"])
+
+
+@thorough
 def test_outputs_of_early_stages_are_predicted_too(tmp_path):
     with torch.no_grad():
         expected = {

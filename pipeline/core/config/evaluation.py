@@ -33,7 +33,7 @@ class EvaluationConfig(Config):
         metavar="BOOL",
         const="true",
     )
-    load_best_model_at_end: bool = flag(False, "end with the weights of the best checkpoint; needs --checkpoint")
+    load_best_model_at_end: bool = flag(False, "end with the weights of the best validation")
     early_stopping_patience: int | None = flag(None, "stop after N validations in a row without an improvement", ge=1)
     early_stopping_threshold: float = flag(0.0, "the change that an improvement must exceed, for early stopping", ge=0)
 

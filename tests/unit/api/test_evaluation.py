@@ -17,6 +17,8 @@ import heturun
 from pipeline.data.epochs import Segments, StepSchedule
 from pipeline.errors import UserError
 from pipeline.models.layered import Block, LayeredModel
+from pipeline.train.best_weights import BestWeights
+from pipeline.train.stateful import States
 from tests.helpers.evaluation_script import HELD_OUT, Recorder, assert_predicts, fit, plain_metrics
 from tests.helpers.own_loop import ROWS, make_model, pad, token_loss
 
@@ -126,6 +128,31 @@ def test_the_best_checkpoint_patience_and_callbacks_survive_a_resume():
     assert fit(compute_metrics=scripted(), max_steps=30, **options).best_model_checkpoint is None
 
 
+def test_without_checkpoints_the_best_weights_are_kept_in_memory():
+    at_best, model = make_model(), make_model()
+    fit(at_best, max_steps=4)
+    options = {"eval_steps": 2, "metric_for_best_model": "score", "load_best_model_at_end": True}
+    result = fit(model, compute_metrics=scripted(0.1, 0.7, 0.6), max_steps=6, **options)
+    assert (result.steps, result.metrics["eval_score"], result.best_model_checkpoint) == (6, 0.7, None)
+    assert_close(model.state_dict(), at_best.state_dict(), atol=0, rtol=0)
+
+
+def test_a_replica_that_joins_gets_the_best_weights_that_are_in_memory(monkeypatch):
+    restore = BestWeights.restore
+
+    def restore_from_copy(own):
+        tensors, values = own.tensors(), {own.name: own.values()}
+        own.load({}, {})
+        States([own]).copy_from(tensors, values)
+        assert own.step == 2
+        restore(own)
+
+    monkeypatch.setattr(BestWeights, "restore", restore_from_copy)
+    model = make_model()
+    result = fit(model, max_steps=4, eval_steps=2, greater_is_better=True, load_best_model_at_end=True)
+    assert result.metrics == pytest.approx(plain_metrics(model, HELD_OUT, "eval_"), abs=1e-5)
+
+
 @pytest.mark.parametrize(("event", "step"), [("log", 3), ("evaluate", 4), ("save", 5)])
 def test_a_callback_stops_the_run_at_its_event_and_a_resume_continues(event, step):
     options = {"disp_batches": 3, "eval_steps": 4, "checkpoint": "ck", "checkpoint_every": 5, "resume": True}
@@ -177,7 +204,6 @@ class Stepping:
         ({"val": [[1, 2]]}, "val has no labels; give data without labels as test="),
         ({"eval_steps": 2.5}, "expected a whole number"),
         ({"eval_steps": 2, "validate_every": 2}, "give one"),
-        ({"load_best_model_at_end": True}, "needs --checkpoint"),
         ({"greater_is_better": "up"}, "expected true or false"),
         ({"compute_metrics": {"f1": len}}, "give one function"),
         ({"label_names": ["tags"]}, "a batch has tokens, labels"),

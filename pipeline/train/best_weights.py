@@ -1,0 +1,63 @@
+"""The weights of the best validation in host memory, for --load-best-model-at-end without --checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from pipeline.checkpointing.base_weights import by_reference
+from pipeline.stage.stage import Stage
+from pipeline.train.stateful import Shapes, States, WeightsState
+
+PREFIX = "best."
+
+
+class BestWeights:
+    """A copy of one stage's weights. It is a `Stateful`, so that a replica that joins later gets it too.
+
+    Args:
+        guard: held while the weights change, or another thread reads the state.
+
+    Attributes:
+        step: at which the copy was made; None if there is none.
+    """
+
+    name, shared, kinds = "best weights", True, frozenset[str]()
+
+    def __init__(self, stage: Stage, guard: AbstractContextManager[Any]) -> None:
+        self._stage, self._guard, self._weights = stage, guard, States([WeightsState(stage)])
+        self._copies: dict[str, Tensor] = {}
+        self.step: int | None = None
+
+    def keep(self, step: int) -> None:
+        """Copy the stage's weights and those that it borrows, in place of the earlier copy."""
+        with self._guard:
+            self._copies.clear()
+            borrowed = self._stage.borrowed_state() | self._stage.frozen_copies()
+            live = self._weights.tensors() | by_reference(self._stage, borrowed)
+            self._copies, self.step = self._stage.snapshot(live), step
+
+    def restore(self) -> None:
+        """Give the stage the weights of the copy."""
+        with self._guard:
+            self._weights.copy_from(self._copies, {})
+
+    def tensors(self) -> dict[str, Tensor]:
+        return {PREFIX + name: each for name, each in self._copies.items()}
+
+    def values(self) -> dict[str, Any]:
+        return {} if self.step is None else {"step": self.step}
+
+    def accepts(self, kind: str) -> bool:
+        return kind.startswith(PREFIX)
+
+    def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
+        return {name: torch.empty(0, device="meta") for name in shapes if name.startswith(PREFIX)}
+
+    def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
+        self._copies = {name.removeprefix(PREFIX): each for name, each in tensors.items()}
+        self.step = values.get("step")
