@@ -68,6 +68,19 @@ def test_training_with_validations_and_a_resume_equals_a_plain_loop(kind, reads_
     assert_close(peft.PeftModel.from_pretrained(pretrained(kind), "adapter").state_dict(), expected)
 
 
+@pytest.mark.parametrize("kind", ["nf4", "int8"])
+def test_recomputation_keeps_no_copy_of_the_quantised_weights(kind, monkeypatch):
+    expected, model = plain_training(with_lora(pretrained(kind)), 2), with_lora(on_meta(kind))
+    copied, clone = [], torch.Tensor.clone
+    with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), lr=RATE), init="base", recompute=True) as pipe:
+        pipe.step(BATCH)
+        with monkeypatch.context() as patch:
+            patch.setattr(torch.Tensor, "clone", lambda self, **more: copied.append(self) or clone(self, **more))
+            pipe.step(BATCH)
+    assert copied and not {each.data_ptr() for each in copied} & {each.data_ptr() for each in model.parameters()}
+    assert_close(model.state_dict(), expected)
+
+
 def test_an_adapter_is_exported_from_a_checkpoint_without_its_base_or_beside_it():
     expected, model = plain_training(with_lora(pretrained("nf4")), 1), with_lora(on_meta("nf4"))
     with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), lr=RATE), init="base") as pipe:
