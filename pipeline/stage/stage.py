@@ -611,7 +611,7 @@ class Stage:
             state = model_state(self.modules, self._aliases, strict=strict)
         # A backward may have an older version in the modules, and a tied parameter may have its name elsewhere.
         owners = {tie.owner_name for tie in self.ties}
-        values = {name: leaves[slot] for name, slot in weights.slot_of.items()} | weights.frozen
+        values = {name: leaves[slot] for name, slot in weights.slot_of.items()} | weights.current_frozen()
         state |= {
             f"model.{name}": value.detach()
             for name, value in values.items()

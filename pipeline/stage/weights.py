@@ -139,6 +139,7 @@ class Weights:
         self.frozen = {
             owners.get(name, name): parameter for name, _, parameter in found if id(parameter) not in trained
         }
+        self._frozen_homes = {owners.get(name, name): home for name, home, _ in reversed(found)}
         self.parameters: list[nn.Parameter] = [
             vars(module)["_parameters"][name] for module, name in (slot.homes[0] for slot in self.slots)
         ]
@@ -354,6 +355,15 @@ class Weights:
         self.versions += 1
         flats = {dtype: torch.empty_like(flat) for dtype, flat in self._newest.flats.items()}
         return Version(flats, self._places)
+
+    def current_frozen(self) -> dict[str, nn.Parameter]:
+        """Return `frozen` as the modules have it now: an update of a teacher may assign new parameters."""
+        found = dict(self.frozen)
+        for name in found:
+            module, key = self._frozen_homes[name]
+            if isinstance(parameter := module._parameters.get(key), nn.Parameter):
+                found[name] = parameter
+        return found
 
     def value(self, name: str) -> Tensor:
         """Return a view of a parameter's newest value, by its full name."""

@@ -82,6 +82,20 @@ def test_only_weights_that_have_changed_are_stored(device, decay):
     assert len(checkpoints(dcp.latest("saved").parent)) == 3 and run_of(dcp.latest("saved"))
 
 
+@pytest.mark.parametrize("device", ["meta", "cpu"])
+def test_a_frozen_parameter_that_is_replaced_is_stored_with_its_new_value(device, monkeypatch):
+    def forward(self, x):
+        mean = (self.teacher.weight + self.head.weight).detach() / 2
+        self.teacher.weight = nn.Parameter(mean, requires_grad=False)
+        return self.head(self.body(x)) + self.teacher(x)
+
+    monkeypatch.setattr(Net, "forward", forward)
+    for epochs in (2, 4):
+        result = fit(net(device), epochs, checkpoint="saved", resume="")
+        for weights in (result.weights, dcp.read_weights(dcp.latest("saved"))):
+            torch.testing.assert_close(weights, plain(epochs))
+
+
 def test_only_a_checkpoint_that_leaves_weights_out_has_the_format_that_earlier_releases_refuse():
     fit(net(), checkpoint="saved")
     fit(net(), 2, resume="saved", checkpoint="whole", self_contained=True)
