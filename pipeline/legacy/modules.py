@@ -406,6 +406,10 @@ MOVED_MODULES = {
     "pipeline.transport.pool": "pipeline.transport.buffer_pool",
     "pipeline.transport.staged": "pipeline.transport.host_staging",
     # Release 3f12d12
+    "pipeline.train.checkpointing": "pipeline.checkpointing",
+    "pipeline.train.checkpointing.dcp": "pipeline.checkpointing.dcp",
+    "pipeline.train.checkpointing.directory": "pipeline.checkpointing.directory",
+    "pipeline.train.checkpointing.resume": "pipeline.checkpointing.resume",
     "pipeline.timelines.recording": "pipeline.report.recording",
     "pipeline.timelines.what_if": "pipeline.analysis.what_if",
     "pipeline.timelines": "pipeline.analysis",

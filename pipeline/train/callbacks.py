@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from typing_extensions import override
+
 from pipeline.errors import UserError
 from pipeline.stage.json_state import decode, encode
 
@@ -35,12 +37,21 @@ class TrainerState:
     log_history: list[dict[str, Any]]
 
 
-@dataclass(slots=True)
+@dataclass
 class TrainerControl:
     """What a callback may ask for, on any rank; all ranks then do it together."""
 
     should_training_stop: bool = False
     should_save: bool = False
+
+    @override
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name not in self.__dataclass_fields__:
+            raise UserError(
+                f"a callback sets control.{name}, but fit offers only should_training_stop and should_save; give "
+                "eval_steps= or disp_batches=, or use heturun.Trainer"
+            )
+        super().__setattr__(name, value)
 
 
 def events_of(callback: Any) -> set[str]:

@@ -115,7 +115,8 @@ def test_peak_memory_of_this_process_is_plausible() -> None:
     assert 10e6 < peak_memory_bytes("cpu") < 1e12
 
 
-def test_write_reports_writes_all_files_and_logs_the_table(tmp_path: Path) -> None:
+def test_write_reports_writes_all_files_and_logs_the_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "200")
     with logged_lines() as said:
         curve = [(update, 4 / (1 + update)) for update in range(50)]
         drawn = {"curve": curve, "validations": [(49, 0.2)], "reached": [(2e6, 0.5), (4e6, 0.9)]}
