@@ -14,7 +14,7 @@ from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
 from pipeline.simulation.events.spec import VirtualJob
 from pipeline.simulation.perf.network import LinkSpeed
 
-NO_TIMEOUT_S = 1e6
+NO_TIMEOUT_S = 1e12  # never reached, nor is a heartbeat, which would cancel the group requests of a `TimedClient`
 AT_ONCE = LinkSpeed(0.0, float("inf"))
 
 

@@ -404,3 +404,10 @@ def test_benchmark_summarises_prediction_errors() -> None:
     rounds = bench.markdown([bench.Pair("a", *both) for both in ((100.0, 80.0), (90.0, 100.0), (102.0, 110.0))])
     assert "| `a` | 100.0 (90.0 to 102.0) | 100.0 (80.0 to 110.0) | +0.0% |" in rounds
     assert rounds.endswith("single runs: mean error 14.1%, nine of ten below 25.0%, worst 25.0%")
+
+
+def test_partial_reduce_is_predicted_for_steps_that_take_hours() -> None:
+    found = predicted(
+        "--emulate 5e6,1e7 --batch-size 8 --momentum 0 --max-steps 100 --preduce --pipeline dp", grid(1, 2)
+    )
+    assert found.samples_per_s == pytest.approx(2 * 8 / 1.5e4, rel=0.05)
