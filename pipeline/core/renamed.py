@@ -1,27 +1,35 @@
-"""Old names of a class's fields."""
+"""Old names of keyword arguments and fields."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 C = TypeVar("C", bound=type)
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def renamed_keywords(**current: str) -> Callable[[F], F]:
+    """Return a function decorator under which each old name works as a keyword, for `current[old]`."""
+
+    def decorate(function: F) -> F:
+        @wraps(function)
+        def call(*args: Any, **given: Any) -> Any:
+            old = {new: given.pop(name) for name, new in current.items() if name in given}
+            return function(*args, **given | old)  # `dataclasses.replace` also passes the current name
+
+        return cast(F, call)
+
+    return decorate
 
 
 def renamed_fields(**current: str) -> Callable[[C], C]:
     """Return a class decorator under which each old name works as a keyword and as an attribute, for `current[old]`."""
 
     def decorate(kind: C) -> C:
-        construct = vars(kind)["__init__"]
-
-        @wraps(construct)
-        def init(self: Any, *args: Any, **given: Any) -> None:
-            old = {new: given.pop(name) for name, new in current.items() if name in given}
-            construct(self, *args, **given | old)  # `dataclasses.replace` also passes the current name
-
-        type.__setattr__(kind, "__init__", init)
+        type.__setattr__(kind, "__init__", renamed_keywords(**current)(vars(kind)["__init__"]))
         for name, new in current.items():
             type.__setattr__(kind, name, _alias(new))
         return kind

@@ -26,6 +26,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
+from pipeline.core.renamed import renamed_fields
 from pipeline.core.stateless_rng import draw
 from pipeline.data.epochs import START_OF_DATA, DataPosition
 from pipeline.errors import UserError
@@ -102,6 +103,7 @@ class _Share(NamedTuple):
     copies: int = 1
 
 
+@renamed_fields(least="min_samples", begun="start_position")
 @dataclass(frozen=True, kw_only=True)
 class TrainSampler:
     """The training samples of one pipeline, by a batch number that runs on across epochs.

@@ -50,7 +50,11 @@ OLD_NAMES: dict[str, dict[str, str]] = {
     "pipeline.coordination.state.work_queue": {"Shares": "WorkQueue"},
     "pipeline.core.io.hf_hub": {"names_a_model": "is_hub_model_id"},
     "pipeline.core.plugins": {"is_own": "is_plugin", "own_function": "load_plugin"},
-    "pipeline.core.registry": {"CatalogueEntry": "RegistryEntry", "Chosen": "FilteredNames", "meant": "did_you_mean"},
+    "pipeline.core.registry": {
+        "CatalogueEntry": "pipeline.legacy.removed:CatalogueEntry",
+        "Chosen": "FilteredNames",
+        "meant": "did_you_mean",
+    },
     "pipeline.data.loader": {"Placed": "Locatable"},
     "pipeline.data.sampler": {"Plan": "TrainSampler", "order_of_text": "sequential_order"},
     "pipeline.datasets.base": {"existing_folder": "existing_directory", "given_folder": "required_data_dir"},

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 import torch
 from torch import nn
@@ -35,3 +36,15 @@ def draws_random_numbers(module: nn.Module) -> bool:
         or isinstance(part, nn.RReLU)
         for part in module.modules()
     )
+
+
+@dataclass(frozen=True, kw_only=True)
+class CatalogueEntry:
+    """A `RegistryEntry` whose entry point is a field named `home`, which dataclasses that derive from it inherit."""
+
+    home: str
+    help: str
+
+    @property
+    def entry_point(self) -> str:
+        return self.home

@@ -17,7 +17,7 @@ from pipeline.checkpointing.resume import ResumeState
 from pipeline.core.actions import Op
 from pipeline.core.config.base import FIT
 from pipeline.core.log import STDOUT, get_logger
-from pipeline.core.renamed import renamed_fields
+from pipeline.core.renamed import renamed_fields, renamed_keywords
 from pipeline.data.epochs import START_OF_DATA, DataPosition, StepSchedule
 from pipeline.data.loader import Samples
 from pipeline.data.non_iid import InterleavedOrder, shares, whole_batches
@@ -452,6 +452,7 @@ def partitioned_order(settings: Settings, train: Split, *, pipelines: int, team:
     return InterleavedOrder(partitions, batch_size=settings.batch_size * team)
 
 
+@renamed_keywords(least="min_samples", begun="start_position")
 def make_sampler(
     settings: ScheduleConfig,
     size: int,

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
+from pipeline.core.renamed import renamed_keywords
 from pipeline.errors import UserError
 from pipeline.transport.device_wait import DeviceWaiter
 from pipeline.transport.protocol import Transport, WorkerId
@@ -23,6 +24,7 @@ __all__ = ["Edge", "Transport", "WorkerId", "choose_transport", "device_waiter",
 Edge = tuple[int, int, str]  # source, destination, channel
 
 
+@renamed_keywords(laps="stages_per_worker")
 def choose_transport(backend: str, world: World, edges: Collection[Edge], *, stages_per_worker: int = 1) -> Transport:
     """Create the transport between the workers of `world`'s pipeline. All ranks of the job must call it.
 

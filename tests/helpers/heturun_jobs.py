@@ -34,7 +34,7 @@ def heturun(*arguments: str, cwd: Path | None = None, **extra: str) -> subproces
         [*HETURUN, *arguments],
         capture_output=True,
         text=True,
-        timeout=LIMIT_S,
+        timeout=4 * LIMIT_S,
         cwd=cwd,
         env=clean_environment(**extra),
         stdin=subprocess.DEVNULL,

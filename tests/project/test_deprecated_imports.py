@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from dataclasses import dataclass, replace
 from importlib import import_module
 
 import pytest
@@ -82,3 +83,21 @@ def test_an_unknown_module_or_name_is_still_an_error():
 def test_an_old_entry_point_runs(path, option):
     done = subprocess.run([sys.executable, "-m", path, "--help"], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0 and option in done.stdout, done.stderr
+
+
+def test_renamed_fields_and_keywords_keep_their_old_names():
+    from pipeline.core.catalogue import CatalogueEntry
+
+    from pipeline.data.sampler import TrainSampler
+    from pipeline.datasets.registry import DatasetEntry
+    from pipeline.models.criterion import Classification, LogFormat
+
+    @dataclass(frozen=True, kw_only=True)
+    class Own(CatalogueEntry):
+        slow: bool = False
+
+    assert Own(home="a:b", help="").entry_point == "a:b"
+    entry = replace(DatasetEntry(home="a:b", help=""), photos=True)
+    assert (entry.entry_point, entry.home, entry.imagenet_style) == ("a:b", "a:b", True)
+    assert TrainSampler(size=8, batch_size=4, least=2).min_samples == 2
+    assert Classification(wording=LogFormat("a", "b", "c")).log_format == LogFormat("a", "b", "c")

@@ -7,9 +7,11 @@ from dataclasses import dataclass
 from pipeline.core.limits import MAX_WORKERS
 from pipeline.core.options.value_parsers import is_path
 from pipeline.core.registry import RegistryEntry, did_you_mean
+from pipeline.core.renamed import renamed_fields
 from pipeline.errors import UserError
 
 
+@renamed_fields(home="entry_point")
 @dataclass(frozen=True, kw_only=True)
 class TopologyEntry(RegistryEntry):
     """A topology; `entry_point` maps the number of replicas to its mixing matrices, or to None if it has no such size.

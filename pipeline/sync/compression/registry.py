@@ -8,9 +8,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from pipeline.core.registry import RegistryEntry, did_you_mean
+from pipeline.core.renamed import renamed_fields
 from pipeline.errors import UserError
 
 
+@renamed_fields(home="entry_point")
 @dataclass(frozen=True, kw_only=True)
 class CompressorEntry(RegistryEntry):
     """What is known of a compressor without importing it; `entry_point` names its class or factory function.
