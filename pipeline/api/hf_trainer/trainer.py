@@ -291,7 +291,7 @@ class Trainer(transformers.Trainer):
         predict = self.prediction_step
 
         def prediction_step(model: nn.Module, inputs: Any, *more: Any, **named: Any) -> Any:
-            loader.remainder = find_batch_size(inputs) or -1
+            loader.remainder = find_batch_size(inputs) or -1  # type: ignore[no-untyped-call]
             return predict(model, inputs, *more, **named)
 
         return replaced(self, prediction_step=prediction_step)
