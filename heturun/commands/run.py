@@ -219,7 +219,7 @@ def _plan(options: argparse.Namespace, real_command: list[str], allocation: Allo
         timeout_s=options.timeout,
         own_bin=os.path.dirname(sys.executable),
     )
-    if sys.stdout.isatty() and (columns := shutil.get_terminal_size((0, 0)).columns):
+    if os.isatty(1) and (columns := shutil.get_terminal_size((0, 0)).columns):
         env.setdefault(COLUMNS, str(columns))
     process_plan = plan.plan_job(
         cluster,
