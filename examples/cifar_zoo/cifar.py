@@ -36,7 +36,7 @@ from pipeline.models import LayeredModel, build_whole, make_model
 from pipeline.models.criterion import Classification
 from pipeline.train.evaluate import evaluate
 from pipeline.train.plan import Task
-from pipeline.train.run import deadline, say_on_rank_zero, train, use_threads
+from pipeline.train.run import deadline, log_on_rank_zero, train, use_threads
 
 NORMALISE = Normalise((0.4914, 0.4822, 0.4465), (0.2023, 0.1994, 0.2010))  # the zoo's, for both data sets
 
@@ -57,7 +57,7 @@ def main(argv: Sequence[str], *, script: str) -> None:
         if world.rank == 0:
             prepare_run(args, job, model, world)
         train_or_evaluate(job, model, splits, world)
-        say_on_rank_zero(world)(f"Time elapsed: {perf_counter() - started:.0f} s.")
+        log_on_rank_zero(world)(f"Time elapsed: {perf_counter() - started:.0f} s.")
 
 
 @contextmanager
@@ -103,7 +103,7 @@ def train_or_evaluate(job: ZooJob, model: LayeredModel, splits: Splits, world: W
         model=model, criterion=Classification(ignore_index=None), train=splits.train, val=splits.val, make_writer=listen
     )
     if job.settings.checkpoint is None:
-        say_on_rank_zero(world)("\nEvaluation only")
+        log_on_rank_zero(world)("\nEvaluation only")
         evaluate(job.settings, task, world)
     else:
         train(job.settings, task, world)

@@ -32,7 +32,7 @@ from pipeline.replicas.collectives import StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.settings import Settings
 from pipeline.sync.registry import ALLREDUCE, SERVED
-from pipeline.train.run import deadline, say_on_rank_zero, use_threads
+from pipeline.train.run import deadline, log_on_rank_zero, use_threads
 
 
 def main(argv: Sequence[str]) -> None:
@@ -87,7 +87,7 @@ def settings_of(args: argparse.Namespace) -> Settings:
 
 
 def work(args: argparse.Namespace, settings: Settings, world: World, shapes: list[torch.Size]) -> None:
-    say, size_mb = say_on_rank_zero(world), sum(shape.numel() for shape in shapes) * 4 / 1e6
+    say, size_mb = log_on_rank_zero(world), sum(shape.numel() for shape in shapes) * 4 / 1e6
     say(f"{PREFIX}{args}")
     say(f"{PREFIX}num of arrays = {len(shapes)}, total size = {size_mb:f} MB")
     plain, served = settings.synchroniser == ALLREDUCE, settings.synchroniser in SERVED

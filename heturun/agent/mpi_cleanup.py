@@ -74,11 +74,11 @@ def is_needed() -> bool:
     return sys.platform == "linux" and ("PMIX_NAMESPACE" in os.environ or "OMPI_COMM_WORLD_SIZE" in os.environ)
 
 
-def track_leftovers(starter: int, folder: str | None, *, far: bool, parent: Path = SHARED_MEMORY) -> Leftovers:
+def track_leftovers(starter: int, directory: str | None, *, far: bool, parent: Path = SHARED_MEMORY) -> Leftovers:
     """Create a segment directory in `parent` and return what to clean up. `far`: the launcher is on another host."""
     there = os.access(parent, os.W_OK)
     segments = Path(tempfile.mkdtemp(prefix="heturun-", dir=parent)) if there else None
-    return Leftovers(segments, starter, folder, None if far else _parent(starter))
+    return Leftovers(segments, starter, directory, None if far else _parent(starter))
 
 
 def _parent(process: int) -> int:

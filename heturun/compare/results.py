@@ -82,10 +82,10 @@ class Comparison:
         """Whether all workers of a trial are threads of one process."""
         return value_of(self.launcher, "--launcher") == "threads"
 
-    def argv(self, trial: Trial, folder: str) -> list[str]:
-        """Return the arguments of the `heturun` command that runs `trial` and writes its output to `folder`."""
+    def argv(self, trial: Trial, directory: str) -> list[str]:
+        """Return the arguments of the `heturun` command that runs `trial` and writes its output to `directory`."""
         total = self.warmup + self.steps
-        places = ("--out", folder, "--runs", f"{folder}/tensorboard", "--metrics", f"{folder}/metrics.jsonl")
+        places = ("--out", directory, "--runs", f"{directory}/tensorboard", "--metrics", f"{directory}/metrics.jsonl")
         lines = () if "--disp-batches" in self.command else ("--disp-batches", str(max(1, total // WINDOWS)))
         options = (*trial.variant.options, *hetero_options(trial.hetero), "--max-steps", str(total), *lines)
         # `fit` trains one epoch by default, which may have too few steps.

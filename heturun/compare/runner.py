@@ -75,21 +75,21 @@ def exit_on_signal() -> Iterator[None]:
 def run_trial(trial: Trial, comparison: Comparison, out: Path, *, printed: Callable[[str], object]) -> Result:
     """Run a trial in a new directory under `out` and read its metrics."""
     number = next(number for number in count(1) if not (out / "trials" / f"{number:03}").exists())
-    folder = out / "trials" / f"{number:03}"
-    log = folder / "log.txt"
+    directory = out / "trials" / f"{number:03}"
+    log = directory / "log.txt"
     try:
-        folder.mkdir(parents=True)
-        status = run_heturun(comparison.argv(trial, str(folder)), log, printed=printed)
+        directory.mkdir(parents=True)
+        status = run_heturun(comparison.argv(trial, str(directory)), log, printed=printed)
     except OSError as error:
         raise UserError(f"--out {out}: cannot be written ({error.strerror})") from None
     why, figures, output = "", RunMetrics(), log.read_text(encoding="utf-8", errors="replace")
     if status:
         why = f"status {status}: {last_line(output)}"
     else:
-        figures = read_run(folder, warmup=comparison.warmup, threads=comparison.as_threads)
+        figures = read_run(directory, warmup=comparison.warmup, threads=comparison.as_threads)
         why = "" if figures.samples_per_s else f"the run succeeded but reported no throughput; see {log}"
     idle = next(iter(IDLE.findall(output)), "")
-    return Result(trial=trial, figures=RunMetrics() if why else figures, why=why, folder=str(folder), idle=idle)
+    return Result(trial=trial, figures=RunMetrics() if why else figures, why=why, folder=str(directory), idle=idle)
 
 
 def last_line(log: str) -> str:

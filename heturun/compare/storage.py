@@ -113,9 +113,9 @@ def read_comparison(folder: Path) -> Comparison | None:
         ) from None
 
 
-def find_comparisons(folder: Path) -> list[Path]:
-    """Return the subdirectories that hold comparisons, as from `make compare`; none if `folder` is one itself."""
-    return [] if (folder / RESULTS).is_file() else sorted(file.parent for file in folder.glob(f"*/{RESULTS}"))
+def find_comparisons(directory: Path) -> list[Path]:
+    """Return the subdirectories that hold comparisons, as from `make compare`; none if `directory` is one itself."""
+    return [] if (directory / RESULTS).is_file() else sorted(file.parent for file in directory.glob(f"*/{RESULTS}"))
 
 
 def load_standalone_runs(places: Sequence[Path]) -> Comparison:
@@ -135,13 +135,13 @@ def load_standalone_runs(places: Sequence[Path]) -> Comparison:
     return Comparison(results=tuple(results))
 
 
-def save_comparison(folder: Path, comparison: Comparison) -> None:
+def save_comparison(directory: Path, comparison: Comparison) -> None:
     """Write results.json atomically."""
-    with atomic_replace(f"--out {folder}", folder / RESULTS) as temporary:
+    with atomic_replace(f"--out {directory}", directory / RESULTS) as temporary:
         temporary.write_text(to_json(comparison.to_values(), indent=1) + "\n", encoding="utf-8")
 
 
-def write_report(folder: Path, comparisons: Mapping[str, Comparison]) -> Path:
+def write_report(directory: Path, comparisons: Mapping[str, Comparison]) -> Path:
     """Write the table, charts and HTML report for comparisons, keyed by heading; return the report's path.
 
     Raises:
@@ -157,12 +157,12 @@ def write_report(folder: Path, comparisons: Mapping[str, Comparison]) -> Path:
             f"## {escape_markdown(heading)}\n\n{markdown(aggregates)}\n" if heading else f"{markdown(aggregates)}\n"
         )
         for name, chart in charts.items():
-            _write(folder, f"{name}-{number}.png" if len(comparisons) > 1 else f"{name}.png", chart.light)
-    _write(folder, "table.md", "\n".join(tables).encode())
-    return _write(folder, PAGE, page(sections).encode())
+            _write(directory, f"{name}-{number}.png" if len(comparisons) > 1 else f"{name}.png", chart.light)
+    _write(directory, "table.md", "\n".join(tables).encode())
+    return _write(directory, PAGE, page(sections).encode())
 
 
-def _write(folder: Path, name: str, content: bytes) -> Path:
-    with atomic_replace(f"{folder / name}", folder / name) as temporary:
+def _write(directory: Path, name: str, content: bytes) -> Path:
+    with atomic_replace(f"{directory / name}", directory / name) as temporary:
         temporary.write_bytes(content)
-    return folder / name
+    return directory / name

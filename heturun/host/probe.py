@@ -37,8 +37,8 @@ def probe(config: HostConfig, reference: Mapping[str, Any]) -> list[list[float]]
         UserError: the command fails, or has another version, model, data set or option than the job.
     """
     plan = _with_own_device(JobShape.from_values(reference["shape"]), config).plan(config, _HOST)
-    with tempfile.TemporaryDirectory(prefix="heturun.probe.") as folder:
-        path, log = Path(folder, "probe.json"), Path(folder, "output")
+    with tempfile.TemporaryDirectory(prefix="heturun.probe.") as directory:
+        path, log = Path(directory, "probe.json"), Path(directory, "output")
         asked = {"identity": reference["identity"], "workers": config.workers, "gpus": config.gpus}
         path.write_text(json.dumps(asked))
         own = {"MASTER_ADDR": LOOPBACK, "LOCAL_WORLD_SIZE": str(max(1, config.workers)), PROBE: str(path)}

@@ -33,19 +33,19 @@ def find_jobs(places: Iterable[str] | None = None) -> list[JobEndpoint]:
     """Return the endpoints in this user's job directories, sorted by pid. Killed jobs may be among them."""
     found = {}
     for place in dict.fromkeys((tempfile.gettempdir(), "/tmp") if places is None else places):
-        for folder in Path(place).glob("heturun-*"):
-            job = _read(folder)
+        for directory in Path(place).glob("heturun-*"):
+            job = _read(directory)
             if job is not None:
                 found[job.pid] = job
     return [found[pid] for pid in sorted(found)]
 
 
-def _read(folder: Path) -> JobEndpoint | None:
+def _read(directory: Path) -> JobEndpoint | None:
     """Read a job directory's endpoint; return None if it belongs to another user or has none."""
     try:
-        if folder.lstat().st_uid != os.geteuid():
+        if directory.lstat().st_uid != os.geteuid():
             return None
-        values = json.loads((folder / FILE).read_text(encoding="utf-8"))
+        values = json.loads((directory / FILE).read_text(encoding="utf-8"))
         key = bytes.fromhex(values["key"])
         return JobEndpoint(int(values["pid"]), values["command"], values["address"], key, values.get("cipher"))
     except (OSError, ValueError, KeyError, TypeError):  # the job has just ended, or this is another kind of directory

@@ -40,9 +40,9 @@ MAX_UPDATES, MIN_UPDATES, BATCHES = 200, 20, 4000  # bounds on the length of a s
 Costs = dict[Op, list[float]]
 
 
-def describe_traces(folders: Sequence[Path]) -> str:
+def describe_traces(directories: Sequence[Path]) -> str:
     """Return the report of `heturun trace`, using simulation for the what-if scenarios of elastic runs."""
-    return trace_report.describe_traces(folders, resimulator=resimulator)
+    return trace_report.describe_traces(directories, resimulator=resimulator)
 
 
 def resimulator(run: RecordedRun) -> Resimulate | None:

@@ -59,7 +59,7 @@ class RecordedRun:
 Resimulator = Callable[[RecordedRun], Resimulate | None]
 
 
-def describe_traces(folders: Sequence[Path], *, resimulator: Resimulator = lambda run: None) -> str:
+def describe_traces(directories: Sequence[Path], *, resimulator: Resimulator = lambda run: None) -> str:
     """Read each directory's trace, write trace.json and timeline.png there, and return the report.
 
     `resimulator` predicts the effect of speed changes in runs whose replicas average weights (see `gains`).
@@ -67,37 +67,37 @@ def describe_traces(folders: Sequence[Path], *, resimulator: Resimulator = lambd
     Raises:
         UserError: a directory has no trace, or cannot be written.
     """
-    runs = [read_run(folder) for folder in folders]
-    plots = {folder / "timeline.png": [run] for folder, run in zip(folders, runs, strict=True)}
+    runs = [read_run(directory) for directory in directories]
+    plots = {directory / "timeline.png": [run] for directory, run in zip(directories, runs, strict=True)}
     if len(runs) > 1:
-        plots[folders[-1] / "beside.png"] = runs
+        plots[directories[-1] / "beside.png"] = runs
     try:
-        for folder, run in zip(folders, runs, strict=True):
-            write_chrome_trace(folder / "trace.json", [span for report in run.reports for span in report.spans])
+        for directory, run in zip(directories, runs, strict=True):
+            write_chrome_trace(directory / "trace.json", [span for report in run.reports for span in report.spans])
         for path, shown in plots.items():
             draw_timelines(path, {each.name: last_part(each.spans) for each in shown})
     except OSError as error:
         raise UserError(f"{error.filename}: cannot be written ({error.strerror or error})") from None
-    written = [*(folder / "trace.json" for folder in folders), *plots]
+    written = [*(directory / "trace.json" for directory in directories), *plots]
     lines = [*_table(runs), *(line for run in runs for line in _explained(run, resimulator))]
     return "\n".join([*lines, "", f"written: {', '.join(map(str, written))} (trace.json is for ui.perfetto.dev)"])
 
 
-def read_run(folder: Path) -> RecordedRun:
+def read_run(directory: Path) -> RecordedRun:
     """Read and analyse the run recorded in a directory.
 
     Raises:
         UserError: the trace is missing or too short.
     """
-    recordings = read_recordings(folder)
+    recordings = read_recordings(directory)
     reports = [recording.report for recording in recordings]
     spans = longest_segment(reports)
     history = analyse_spans(spans, is_unequal=recordings[0].is_unequal)
     if not history:
-        raise UserError(f"{folder}: no micro-batch was recorded by all stages; train for more steps")
+        raise UserError(f"{directory}: no micro-batch was recorded by all stages; train for more steps")
     within_s = max(recording.clock.within_s for recording in recordings)
     return RecordedRun(
-        name=str(folder),
+        name=str(directory),
         reports=reports,
         within_s=within_s,
         spans=spans,

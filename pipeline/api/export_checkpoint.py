@@ -61,11 +61,11 @@ def export_checkpoint(checkpoint: Path, target: Path, init: str | None = None) -
     return done if has_tokenizer else f"{done}, without a tokenizer or processor, since the checkpoint has none"
 
 
-def _stored_files(folder: Path) -> dict[str, bytes]:
-    shapes = {name: shape for name, shape in dcp.read_shapes(folder).items() if name.startswith(MODEL_FILES)}
+def _stored_files(directory: Path) -> dict[str, bytes]:
+    shapes = {name: shape for name, shape in dcp.read_shapes(directory).items() if name.startswith(MODEL_FILES)}
     found = {name: torch.empty(shape, dtype=torch.uint8) for name, shape in shapes.items()}
     if found:
-        dcp.load(folder, found)
+        dcp.load(directory, found)
     return {name.removeprefix(MODEL_FILES): data.numpy().tobytes() for name, data in found.items()}
 
 

@@ -44,9 +44,9 @@ class LoopCheckpoints:
     def note_data(self, trainer: SteppedTrainer, train: Split) -> None:
         """Take the fingerprint of new training data, and warn if a checkpoint that was just loaded had others."""
         self._data = stored_fingerprint(train) if trainer.world.stage == 0 else None
-        (folder, stored), self._loaded = self._loaded, ("", None)
+        (directory, stored), self._loaded = self._loaded, ("", None)
         if trainer.world.rank == 0:
-            check_resumed_data(stored, self._data, folder=folder, run="")
+            check_resumed_data(stored, self._data, directory=directory, run="")
 
     def save(self, trainer: SteppedTrainer, directory: Path, scheduler: LRScheduler | None) -> None:
         """Write a checkpoint; all ranks call it.
@@ -84,7 +84,7 @@ class LoopCheckpoints:
         resume = find_resume_state(str(directory), self._settings, samples=None)
         values = dcp.read_values(resume.folder)
         states = values["states"]
-        check_same_optimizer(states, self._optimizer, folder=resume.folder)
+        check_same_optimizer(states, self._optimizer, directory=resume.folder)
         if scheduler is not None:
             stored = states.get(LOOP_STATE, {})
             if stored.get("class") != type(scheduler).__name__:

@@ -18,7 +18,7 @@ from pipeline.settings import Settings
 from pipeline.train.emulated import make_emulated
 from pipeline.train.plan import Task
 from pipeline.train.replanning import for_this_attempt
-from pipeline.train.run import deadline, say_on_rank_zero, train, use_threads
+from pipeline.train.run import deadline, log_on_rank_zero, train, use_threads
 
 Load = Callable[..., datasets.Splits]  # `datasets.load`, with the arguments that the settings and the job determine
 
@@ -60,7 +60,7 @@ def run_recipe(
             data_dir=settings.data,
             seed=settings.seed,
             validation=settings.validate_every > 0 or settings.evaluate,
-            warn=say_on_rank_zero(world),
+            warn=log_on_rank_zero(world),
             **(streams if settings.task == "bert" else {}),
         )
         splits = load_data(settings, load)

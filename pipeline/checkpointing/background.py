@@ -110,9 +110,9 @@ class BackgroundWrite:
         error: why it could not be written.
     """
 
-    def __init__(self, request: CheckpointRequest, folder: Path, *, timeout_s: float) -> None:
+    def __init__(self, request: CheckpointRequest, directory: Path, *, timeout_s: float) -> None:
         group = request.group
-        self._request, self._folder, self._timeout_s = request, folder, timeout_s
+        self._request, self._folder, self._timeout_s = request, directory, timeout_s
         self._stage, self._stages = (0, 1) if group is None else (dist.get_rank(group), dist.get_world_size(group))
         self._generation = request.writer().generation if self._stage == 0 else 0
         self._done, self._cancelled = threading.Event(), threading.Event()
@@ -138,18 +138,18 @@ class BackgroundWrite:
         Raises:
             UserError, PeerLost, Fenced: as `dcp.save` raises them before it writes.
         """
-        folder = dcp.prepare(
+        directory = dcp.prepare(
             request.directory,
             request.step,
             group=request.group,
             writer=request.writer,
             ask=request.ask,
             able=has_memory_for(snapshot.missing_bytes(request.tensors), workers=workers),
-            on_folder=lambda folder, stage: _writing(folder, stage).touch(),
+            on_folder=lambda directory, stage: _writing(directory, stage).touch(),
         )
-        if folder is None:
+        if directory is None:
             return None
-        write = cls(request, folder, timeout_s=timeout_s)
+        write = cls(request, directory, timeout_s=timeout_s)
         arguments = (snapshot.take(request.tensors), deepcopy(request.values), after)
         DeviceThread(target=write._run, args=arguments, name="checkpoint writer").start()
         return write
@@ -182,23 +182,23 @@ class BackgroundWrite:
 
     def _write_part(self, tensors: Mapping[str, Tensor]) -> None:
         """Write this stage's tensors, and leave their checksums or the error for the first stage."""
-        folder, stage = self._folder, self._stage
+        directory, stage = self._folder, self._stage
         try:
             try:
-                result: Any = dcp.write_part(folder, tensors, stage, finite=self._request.finite)
+                result: Any = dcp.write_part(directory, tensors, stage, finite=self._request.finite)
             except UserError as error:
                 result = str(error)
             with suppress(OSError):  # the first stage reports a missing result
-                _result(folder, stage).write_text(json.dumps(result), encoding="utf-8")
+                _result(directory, stage).write_text(json.dumps(result), encoding="utf-8")
         finally:
             with suppress(OSError):  # the first stage stops waiting after the timeout
-                _writing(folder, stage).unlink()
+                _writing(directory, stage).unlink()
 
     def _commit(self, values: Mapping[str, Any]) -> Path | None:
-        request, folder, stages = self._request, self._folder, range(self._stages)
-        if not self._until(lambda: not any(_writing(folder, stage).exists() for stage in stages), self._timeout_s):
+        request, directory, stages = self._request, self._folder, range(self._stages)
+        if not self._until(lambda: not any(_writing(directory, stage).exists() for stage in stages), self._timeout_s):
             raise UserError(f"another stage has not written its part within {self._timeout_s:g} s")
-        sums = [_read_result(folder, stage) for stage in stages]
+        sums = [_read_result(directory, stage) for stage in stages]
         # A resume should find the per-replica checkpoints of this step, but can do without those of a stuck pipeline.
         self._until(
             lambda: not unfinished_replica_checkpoints(request.directory, request.step, request.writer()), REPLICAS_S
@@ -206,7 +206,13 @@ class BackgroundWrite:
         if self._cancelled.is_set() or self._is_fenced():
             return None
         return dcp.commit(
-            folder, request.directory, request.step, values=values, sums=sums, writer=request.writer, keep=request.keep
+            directory,
+            request.directory,
+            request.step,
+            values=values,
+            sums=sums,
+            writer=request.writer,
+            keep=request.keep,
         )
 
     def _is_fenced(self) -> bool:
@@ -226,22 +232,22 @@ class BackgroundWrite:
         return False
 
 
-def _writing(folder: Path, stage: int) -> Path:
-    return folder / f"stage-{stage}.writing"
+def _writing(directory: Path, stage: int) -> Path:
+    return directory / f"stage-{stage}.writing"
 
 
-def _result(folder: Path, stage: int) -> Path:
-    return folder / f"stage-{stage}.json"
+def _result(directory: Path, stage: int) -> Path:
+    return directory / f"stage-{stage}.json"
 
 
-def _read_result(folder: Path, stage: int) -> dict[str, list[int]]:
+def _read_result(directory: Path, stage: int) -> dict[str, list[int]]:
     """Return the checksums of a stage's files, or raise its error; remove the file that held them."""
     try:
-        result = json.loads(_result(folder, stage).read_text(encoding="utf-8"))
-        _result(folder, stage).unlink()
+        result = json.loads(_result(directory, stage).read_text(encoding="utf-8"))
+        _result(directory, stage).unlink()
     except (OSError, ValueError) as error:
         cause = error if isinstance(error, OSError) else OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        raise UserError(f"stage {stage} cannot write: {describe_write_error(cause, folder)}") from None
+        raise UserError(f"stage {stage} cannot write: {describe_write_error(cause, directory)}") from None
     if isinstance(result, str):
         raise UserError(result)
     return dict(result)

@@ -162,11 +162,11 @@ def prepare(
 
 
 def write_part(
-    folder: Path, tensors: Mapping[str, Tensor], stage: int, *, finite: Collection[str]
+    directory: Path, tensors: Mapping[str, Tensor], stage: int, *, finite: Collection[str]
 ) -> dict[str, FileChecksum]:
     """Write one stage's host tensors without touching a GPU, and return its files' checksums; raises `UserError`."""
     _check_finite(tensors, finite)
-    return _write_tensors(folder, tensors, stage, per_thread_copy_ahead=0)  # copying ahead opens a CUDA stream
+    return _write_tensors(directory, tensors, stage, per_thread_copy_ahead=0)  # copying ahead opens a CUDA stream
 
 
 def commit(
@@ -405,17 +405,19 @@ def _begin_together(directory: Path, step: int, writer: Callable[[], Writer], ra
     return own if (own := directory.absolute() / theirs.name).is_dir() else theirs
 
 
-def _check_shared(folder: Path, ranks: WriterGroup) -> None:
-    if not folder.is_dir():
+def _check_shared(directory: Path, ranks: WriterGroup) -> None:
+    if not directory.is_dir():
         raise UserError(
             f"host {socket.gethostname()} (stage {ranks.rank}) does not see the folder that stage 0 made; "
             "put --checkpoint on a file system that all hosts share"
         )
 
 
-def _write_tensors(folder: Path, tensors: Mapping[str, Tensor], stage: int, **options: Any) -> dict[str, FileChecksum]:
+def _write_tensors(
+    directory: Path, tensors: Mapping[str, Tensor], stage: int, **options: Any
+) -> dict[str, FileChecksum]:
     """Write this stage's tensors and metadata independently of the others; return the checksums of its files."""
-    stage_dir = folder / f"stage-{stage}"
+    stage_dir = directory / f"stage-{stage}"
     detached = {name: tensor.detach() for name, tensor in tensors.items()}
     try:
         with _quiet():
@@ -424,12 +426,12 @@ def _write_tensors(folder: Path, tensors: Mapping[str, Tensor], stage: int, **op
         sums = {}
         for path in list(stage_dir.glob("*.distcp")):
             name = dcp_metadata.file_of(stage, path.name)
-            os.rename(path, folder / name)
-            sums[name] = file_checksum(folder / name)
+            os.rename(path, directory / name)
+            sums[name] = file_checksum(directory / name)
     # CheckpointException is no Exception, and its message is a page long
     except (CheckpointException, OSError) as failed:
         error = next(iter(failed.failures.values()))[0] if isinstance(failed, CheckpointException) else failed
-        why = describe_write_error(error, folder, needed_bytes=sum(tensor.nbytes for tensor in detached.values()))
+        why = describe_write_error(error, directory, needed_bytes=sum(tensor.nbytes for tensor in detached.values()))
         raise UserError(f"stage {stage} cannot write: {why}") from None
     return sums
 

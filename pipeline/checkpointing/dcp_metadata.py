@@ -60,8 +60,8 @@ class _Unpickler(pickle.Unpickler):
 class SafeReader(FileSystemReader):
     """torch's tensor reader, with metadata that `read_metadata_file` has loaded."""
 
-    def __init__(self, folder: Path, tensors: Metadata) -> None:
-        super().__init__(folder)
+    def __init__(self, directory: Path, tensors: Metadata) -> None:
+        super().__init__(directory)
         self._tensors = tensors
 
     @override

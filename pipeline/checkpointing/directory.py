@@ -182,8 +182,8 @@ def find_replica_checkpoint(checkpoint: Path, pipeline: int | str) -> Path | Non
 
 def find_replica_checkpoints(checkpoint: Path) -> list[Path]:
     """Return the per-replica checkpoints that all pipelines wrote at the same sync point as `checkpoint`."""
-    folders = sorted(checkpoint.parent.glob(replica_folder(Path(), "*").name))
-    found = (find_replica_checkpoint(checkpoint, folder.name.partition("-")[2]) for folder in folders)
+    directories = sorted(checkpoint.parent.glob(replica_folder(Path(), "*").name))
+    found = (find_replica_checkpoint(checkpoint, directory.name.partition("-")[2]) for directory in directories)
     return [path for path in found if path is not None]
 
 

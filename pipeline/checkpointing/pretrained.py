@@ -46,12 +46,12 @@ class Match(NamedTuple):
 
 def open_source(path: str | Path, config: Mapping[str, Any] | None = None) -> Source:
     """Open a checkpoint, or else what `open_files` opens; raises `UserError` as that does."""
-    folder = checkpoint_at(path)
-    if folder is None:
+    directory = checkpoint_at(path)
+    if directory is None:
         return open_files(path, config)
     from pipeline.checkpointing import dcp  # slow to import
 
-    return dcp.weight_reader(folder)
+    return dcp.weight_reader(directory)
 
 
 # --- matching

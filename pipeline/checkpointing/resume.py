@@ -152,7 +152,7 @@ def check_same(
     if settings.batch_sizes or values.get("settings", {}).get("batch_sizes"):
         now["batch_size"] = was["batch_size"]  # only the sum must match
         if samples is not None:
-            _check_same_global_batch(values, settings, folder=folder, pipelines=pipelines)
+            _check_same_global_batch(values, settings, directory=folder, pipelines=pipelines)
     for name, meaning in MUST_MATCH.items():
         matters = samples is not None or meaning == WEIGHTS
         if matters and name in was and was[name] != now[name]:
@@ -169,7 +169,7 @@ def check_same(
 
 
 def _check_same_global_batch(
-    values: Mapping[str, Any], settings: Settings, *, folder: str, pipelines: int | None
+    values: Mapping[str, Any], settings: Settings, *, directory: str, pipelines: int | None
 ) -> None:
     stored = values["settings"]
     sizes = stored.get("nominal_batch_sizes") or stored["batch_sizes"]
@@ -177,7 +177,7 @@ def _check_same_global_batch(
     pipelines = len(settings.batch_sizes) if settings.batch_sizes else pipelines
     if pipelines is not None and (total := settings.global_batch_size(pipelines)) != sum(sizes):
         raise UserError(
-            f"{folder} was written with --batch-size {','.join(map(str, sizes))}, {sum(sizes)} samples in all, this "
+            f"{directory} was written with --batch-size {','.join(map(str, sizes))}, {sum(sizes)} samples in all, this "
             f"run has {total}; give sizes with the same sum, or --init to load the weights only"
         )
 

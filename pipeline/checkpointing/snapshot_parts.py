@@ -38,33 +38,33 @@ def write_part(
     finite: Collection[str],
 ) -> None:
     """Write one stage's part, with the values of `manifest` on the first stage; raises `UserError`."""
-    folder = store.folder(snapshot)
+    directory = store.folder(snapshot)
     try:
-        files = dcp.write_part(folder, tensors, stage, finite=finite)
-        own = dcp_metadata.read_metadata_file(folder / f"stage-{stage}" / dcp.METADATA_FILE)
-        shutil.rmtree(folder / f"stage-{stage}")
+        files = dcp.write_part(directory, tensors, stage, finite=finite)
+        own = dcp_metadata.read_metadata_file(directory / f"stage-{stage}" / dcp.METADATA_FILE)
+        shutil.rmtree(directory / f"stage-{stage}")
         small = {_metadata_name(stage): dcp_metadata.serialize_metadata(dcp_metadata.merge({stage: own}))}
         for name, content in (small | ({} if stage else {VALUES: to_text(manifest).encode()})).items():
-            write_bytes(folder / name, content)
-            files[name] = file_checksum(folder / name)
+            write_bytes(directory / name, content)
+            files[name] = file_checksum(directory / name)
         store.commit(snapshot, stage, files)
     except OSError as error:
-        raise UserError(f"stage {stage} cannot write: {describe_write_error(error, folder)}") from None
+        raise UserError(f"stage {stage} cannot write: {describe_write_error(error, directory)}") from None
 
 
 def from_checkpoint(store: SnapshotStore, snapshot: SnapshotId, checkpoint: Path) -> None:
     """Store a checkpoint as a snapshot of one part, so that other hosts can fetch it; raises `UserError`."""
     if (damage := find_damage(checkpoint)) is not None:
         raise UserError(f"checkpoint {checkpoint}: {damage}; resume from another one")
-    folder, names = store.folder(snapshot), {dcp.METADATA_FILE: _metadata_name(0), VALUES_FILE: VALUES}
+    directory, names = store.folder(snapshot), {dcp.METADATA_FILE: _metadata_name(0), VALUES_FILE: VALUES}
     try:
-        folder.mkdir(parents=True)
+        directory.mkdir(parents=True)
         names |= {path.name: path.name for path in checkpoint.glob("*.distcp")}
         for name, stored in names.items():
-            _link_or_copy(checkpoint / name, folder / stored)
-        store.commit(snapshot, 0, {name: file_checksum(folder / name) for name in names.values()})
+            _link_or_copy(checkpoint / name, directory / stored)
+        store.commit(snapshot, 0, {name: file_checksum(directory / name) for name in names.values()})
     except OSError as error:
-        why = describe_write_error(error, folder)
+        why = describe_write_error(error, directory)
         raise UserError(f"checkpoint {checkpoint} cannot be copied for the other hosts: {why}") from None
 
 
@@ -75,38 +75,40 @@ def assemble(store: SnapshotStore, snapshot: SnapshotId, peers: Peers, *, tensor
         PeerLost: no host has one of its files.
         UserError: this host cannot store it.
     """
-    folder = store.folder(snapshot)
+    directory = store.folder(snapshot)
     try:
         for part in range(snapshot.parts):
             store.fetch_part(snapshot, part, peers, tensors=tensors)
-        with locked(folder / VALUES_FILE):
-            if not _is_merged(folder):
+        with locked(directory / VALUES_FILE):
+            if not _is_merged(directory):
                 _merge(store, snapshot)
     except ConnectionError as error:
         raise PeerLost(str(error)) from None
     except (OSError, ValueError) as error:
-        raise UserError(f"the snapshot {folder} cannot be assembled: {describe_write_error(error, folder)}") from None
-    return folder
+        raise UserError(
+            f"the snapshot {directory} cannot be assembled: {describe_write_error(error, directory)}"
+        ) from None
+    return directory
 
 
-def _is_merged(folder: Path) -> bool:
+def _is_merged(directory: Path) -> bool:
     try:
-        listed = from_text((folder / VALUES_FILE).read_bytes()).files[dcp.METADATA_FILE]
-        return listed == file_checksum(folder / dcp.METADATA_FILE)
+        listed = from_text((directory / VALUES_FILE).read_bytes()).files[dcp.METADATA_FILE]
+        return listed == file_checksum(directory / dcp.METADATA_FILE)
     except (OSError, ValueError):
         return False
 
 
 def _merge(store: SnapshotStore, snapshot: SnapshotId) -> None:
-    folder = store.folder(snapshot)
-    parts = [dcp_metadata.read_metadata_file(folder / _metadata_name(part)) for part in range(snapshot.parts)]
+    directory = store.folder(snapshot)
+    parts = [dcp_metadata.read_metadata_file(directory / _metadata_name(part)) for part in range(snapshot.parts)]
     whole = dcp_metadata.merge(dict(enumerate(parts)), rename=False)
-    replace_file(folder / dcp.METADATA_FILE, [dcp_metadata.serialize_metadata(whole)])
+    replace_file(directory / dcp.METADATA_FILE, [dcp_metadata.serialize_metadata(whole)])
     files = {name: each for name, each in store.files(snapshot).items() if name.endswith(".distcp")}
-    files[dcp.METADATA_FILE] = file_checksum(folder / dcp.METADATA_FILE)
+    files[dcp.METADATA_FILE] = file_checksum(directory / dcp.METADATA_FILE)
     is_whole = not any(name.startswith(BASE) for name in whole.state_dict_metadata)
-    manifest = replace(from_text((folder / VALUES).read_bytes()), files=files, self_contained=is_whole)
-    replace_file(folder / VALUES_FILE, [to_text(manifest).encode()])
+    manifest = replace(from_text((directory / VALUES).read_bytes()), files=files, self_contained=is_whole)
+    replace_file(directory / VALUES_FILE, [to_text(manifest).encode()])
 
 
 def to_checkpoint(folder: Path, directory: Path, *, keep: int) -> Path:

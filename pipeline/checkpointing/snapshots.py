@@ -142,9 +142,9 @@ class Snapshots:
                 )
             settings = replace(settings, checkpoint=None, checkpoint_every=0, resume=None)
         if snapshot is not None:
-            folder = self._store.folder(snapshot) if collectives.joined_late else self._assemble(snapshot)
-            is_outdated = collectives.is_leader and self._is_outdated(folder)
-            settings = replace(settings, resume="" if collectives.broadcast_from_zero(is_outdated) else str(folder))
+            directory = self._store.folder(snapshot) if collectives.joined_late else self._assemble(snapshot)
+            is_outdated = collectives.is_leader and self._is_outdated(directory)
+            settings = replace(settings, resume="" if collectives.broadcast_from_zero(is_outdated) else str(directory))
         return settings
 
     def _is_outdated(self, snapshot: Path) -> bool:

@@ -76,12 +76,12 @@ def _download(name: str) -> Path:
     for stem, suffix in (("model", "safetensors"), ("pytorch_model", "bin")):
         whole = [f"{stem}.{suffix}", f"{stem}.{suffix}.index.json"]  # not variants such as model.fp16.safetensors
         try:
-            folder = fetch(name, ["config.json", f"{stem}-*-of-*.{suffix}", f"{stem}.{suffix}*"], option="--init")
+            directory = fetch(name, ["config.json", f"{stem}-*-of-*.{suffix}", f"{stem}.{suffix}*"], option="--init")
         except UserError as error:  # without the hub, the cache may still have the other format
             failure = failure or error
             continue
-        if any((folder / file).is_file() for file in whole):
-            return folder
+        if any((directory / file).is_file() for file in whole):
+            return directory
     raise failure or UserError(
         f"--init {name}: it has neither model.safetensors nor pytorch_model.bin; download its weights and give the file"
     )

@@ -30,7 +30,7 @@ def cgroup_directories(controller: str, root: Path, membership: Path) -> list[Pa
         if controllers == "" or controller in controllers.split(","):
             mounted = root if controllers == "" else root / controller
             group = mounted / path.strip("/")
-            groups += [folder for folder in (group, *group.parents) if mounted in (folder, *folder.parents)]
+            groups += [directory for directory in (group, *group.parents) if mounted in (directory, *directory.parents)]
     return groups
 
 

@@ -60,7 +60,7 @@ def search_directories(script: Path | None = None) -> tuple[Path, ...]:
 
 def search(file: str, folders: Sequence[Path]) -> Path | None:
     """Return the path of `file` in the first directory that has it, or None."""
-    return next((folder / file for folder in folders if (folder / file).is_file()), None)
+    return next((directory / file for directory in folders if (directory / file).is_file()), None)
 
 
 def find(file: str, folders: Sequence[Path], *, given: str, option: str) -> Path:
@@ -147,7 +147,7 @@ def _parameters(function: Any) -> list[inspect.Parameter]:
 _PARSING = threading.Lock()  # Python 3.11's ast.parse fails at times if two threads are in it
 
 
-def read_constant(given: str, attribute: str, otherwise: T, *, folders: Sequence[Path]) -> T:
+def read_constant(given: str, attribute: str, otherwise: T, *, directories: Sequence[Path]) -> T:
     """Return a constant attribute of a plugin, or `otherwise`, by parsing its file without running it.
 
     Both of these forms are recognised:
@@ -156,7 +156,7 @@ def read_constant(given: str, attribute: str, otherwise: T, *, folders: Sequence
             elastic = False             ring.elastic = False
     """
     file, _, name = given.rpartition(":")
-    path = search(file, folders)
+    path = search(file, directories)
     try:
         with _PARSING:
             body = [] if path is None else ast.parse(path.read_bytes()).body

@@ -38,8 +38,8 @@ def load(name: str, *, kind: str = "images", data_dir: str | Path | None = None,
     """
     from pipeline.datasets.base import Options
 
-    folder = None if data_dir is None else Path(data_dir)
-    load_options = Options(data_dir=folder, **options)
+    directory = None if data_dir is None else Path(data_dir)
+    load_options = Options(data_dir=directory, **options)
     if is_plugin(name):
         from pipeline.datasets.user_dataset import load_user_dataset
 

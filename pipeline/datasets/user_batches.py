@@ -32,7 +32,7 @@ from pipeline.datasets.streams import StreamReader, is_stream, validation_sample
 from pipeline.datasets.user_dataset import REPEATED_SAMPLES, KeptHalves, same_values
 from pipeline.datasets.user_sampler import held_out_samples, unwrap_loader
 from pipeline.errors import UserError
-from pipeline.models.replay.batch import BatchFormat, Loss
+from pipeline.models.replay.batch import BatchFormat, Loss, check_loss
 from pipeline.models.replay.trial import ON_CPU, Conditions
 
 logger = get_logger(__name__)
@@ -227,8 +227,9 @@ def prepare_data(
         conditions: of the trial forward that shows which labels the model counts.
 
     Raises:
-        UserError: the data are empty, cannot be collated, or have nothing to count.
+        UserError: the data are empty, cannot be collated, or have nothing to count; or `loss` takes other arguments.
     """
+    check_loss(loss)
     collator = Collator(collate, model if loss is None else None, label_names)
     train = BatchSource(data, collator, seed=seed)
     others = {name: train.like(each, name) for name, each in (held_out or {}).items() if each is not None}

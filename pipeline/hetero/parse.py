@@ -94,7 +94,7 @@ def _rules_of(part: str, read: Read | None) -> tuple[Rule, ...]:
         return () if read is None else tuple(time_scaled(rule, scale) for rule in _rules_in(file_of(name), read))
     if is_yaml(part) and part.partition(":")[0] not in _KINDS:
         return () if read is None else _rules_in(part, read)
-    return _rules_of_entry(_parse_text_entry(part, _shown(part)), read, folder=PurePath())
+    return _rules_of_entry(_parse_text_entry(part, _shown(part)), read, directory=PurePath())
 
 
 def _scale(part: str, rest: str) -> float:
@@ -117,7 +117,7 @@ def _rules_in(file: str, read: Read) -> tuple[Rule, ...]:
     rules: list[Rule] = []
     for number, entry in enumerate(entries, 1):
         rules += _rules_of_entry(
-            _parse_yaml_entry(entry, f"{file}, entry {number}"), read, folder=PurePath(file).parent
+            _parse_yaml_entry(entry, f"{file}, entry {number}"), read, directory=PurePath(file).parent
         )
     return tuple(rules)
 
@@ -191,7 +191,7 @@ def _parse_yaml_entry(entry: Any, shown: str) -> _Entry:
     )
 
 
-def _rules_of_entry(entry: _Entry, read: Read | None, *, folder: PurePath) -> tuple[Rule, ...]:
+def _rules_of_entry(entry: _Entry, read: Read | None, *, directory: PurePath) -> tuple[Rule, ...]:
     kind = _KINDS.get(entry.name)
     if kind is None:
         raise UserError(
@@ -202,7 +202,7 @@ def _rules_of_entry(entry: _Entry, read: Read | None, *, folder: PurePath) -> tu
     arguments = _Arguments(entry, kind)
     if entry.name != "trace":
         return (kind.make(arguments),)
-    file = str(folder / arguments.given["file"])
+    file = str(directory / arguments.given["file"])
     return () if read is None else parse_trace(read(file), file=file, selector=arguments.selector())
 
 

@@ -190,6 +190,7 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "own_shares": "partitioned_order",
         "samples_at_once": "microbatch_size",
     },
+    "pipeline.train.run": {"say_on_rank_zero": "log_on_rank_zero"},
     "pipeline.training": {"EVEN": "NO_SLOWDOWNS", "Pace": "EmulatedTiming", "data_plan": "make_sampler"},
     "pipeline.transport": {"Who": "WorkerId"},
 }

@@ -38,11 +38,11 @@ class EventLog:
     @classmethod
     def named(cls, name: str) -> EventLog:
         """Open the log of any process by name, in that directory."""
-        folder = os.environ.get(VARIABLE) or os.environ.get("HETURUN_DIARY")  # its name in earlier releases
-        if not folder:
+        directory = os.environ.get(VARIABLE) or os.environ.get("HETURUN_DIARY")  # its name in earlier releases
+        if not directory:
             return cls(None)
-        Path(folder).mkdir(parents=True, exist_ok=True)
-        event_log = cls(Path(folder) / f"{name}.jsonl")
+        Path(directory).mkdir(parents=True, exist_ok=True)
+        event_log = cls(Path(directory) / f"{name}.jsonl")
         event_log.note("start", pid=os.getpid())
         return event_log
 

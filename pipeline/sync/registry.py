@@ -394,5 +394,5 @@ def is_elastic(name: str, *, script: Path | None = None) -> bool:
     later.
     """
     if is_plugin(name):
-        return read_constant(name, "elastic", otherwise=True, folders=search_directories(script))
+        return read_constant(name, "elastic", otherwise=True, directories=search_directories(script))
     return name in ELASTIC

@@ -115,7 +115,7 @@ def _find(
     resume = find_resume_state(path, settings, samples=samples, pipelines=pipelines)
     if all(resume.settings.get(name) == getattr(settings, name) for name in ("image_size", "vocab")):
         stored = dcp.read_values(resume.folder).get("fingerprint")
-        check_resumed_data(stored, fingerprint, folder=resume.folder, run=run_of(Path(resume.folder)))
+        check_resumed_data(stored, fingerprint, directory=resume.folder, run=run_of(Path(resume.folder)))
     is_own = settings.checkpoint is not None and Path(resume.folder).parent == Path(settings.checkpoint)
     return replace(resume, damaged=damaged).to_values() | {"is_own": is_own}
 
@@ -212,7 +212,7 @@ class CheckpointManager:
         if self._settings.evaluate:  # only the weights have to fit
             values["states"] = without_optimizer(values["states"])
         else:
-            check_same_optimizer(values["states"], self._task.optimizer, folder=resume.folder)
+            check_same_optimizer(values["states"], self._task.optimizer, directory=resume.folder)
         targets = self._states.load_targets(shapes, dcp.read_dtypes(resume.folder))
         dcp.load(resume.folder, targets)
         self._states.load(targets, values["states"])
@@ -241,7 +241,7 @@ class CheckpointManager:
             dcp.load(folder, targets)
             weights.load(targets, {})
 
-    def _load_unaveraged(self, folder: Path, shapes: Mapping[str, torch.Size]) -> None:
+    def _load_unaveraged(self, directory: Path, shapes: Mapping[str, torch.Size]) -> None:
         """Give this replica of a static job the running statistics that it had when the run was interrupted."""
         from pipeline.checkpointing import dcp
 
@@ -251,7 +251,7 @@ class CheckpointManager:
             live = {UNAVERAGED + name: tensor for name, tensor in self._stage.model_state().items()}
             rows = {name: torch.empty(shapes[name], dtype=live[name].dtype) for name in shapes if name in live}
             if rows:
-                dcp.load(folder, rows)
+                dcp.load(directory, rows)
                 self._replicas.restore_statistics({name.removeprefix(UNAVERAGED): rows[name] for name in rows})
 
     def load_replica_checkpoint(self) -> bool:

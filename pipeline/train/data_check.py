@@ -179,9 +179,9 @@ def note_trained_data(run: str, data: StoredFingerprint | None) -> None:
 
 
 def check_resumed_data(
-    stored: StoredFingerprint | None, data: StoredFingerprint | None, *, folder: str, run: str
+    stored: StoredFingerprint | None, data: StoredFingerprint | None, *, directory: str, run: str
 ) -> None:
-    """Warn if the checkpoint `folder` of `run` was trained on other data; old checkpoints have no fingerprint.
+    """Warn if the checkpoint `directory` of `run` was trained on other data; old checkpoints have no fingerprint.
 
     Raises:
         UserError: this process has trained it on those other data, as in a loop over folds.
@@ -190,12 +190,12 @@ def check_resumed_data(
         return
     if any(same_samples(stored, earlier) for earlier in _trained.get(run, ())):
         raise UserError(
-            f"{folder} belongs to an earlier run of this script, on other training data; give each run its own "
+            f"{directory} belongs to an earlier run of this script, on other training data; give each run its own "
             "directory, with checkpoint= and not with --checkpoint, or give init= to start from those weights"
         )
     logger.warning(
-        f"warning: the training data differ from those that {folder} was written with; the run continues at the same "
-        "position in the new data; --init loads the weights only"
+        f"warning: the training data differ from those that {directory} was written with; the run continues at the "
+        "same position in the new data; --init loads the weights only"
     )
 
 

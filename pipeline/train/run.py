@@ -222,7 +222,7 @@ def _write_gathered(gathered: Sequence[Mapping[str, Any]], out: str) -> None:
     write_reports(out, reports, **{name: last_stage[name] for name in ("curve", "validations", "reached")})
 
 
-def say_on_rank_zero(world: World) -> Callable[[str], None]:
+def log_on_rank_zero(world: World) -> Callable[[str], None]:
     """Return a function that logs a line on rank 0 only: a warning, printed to stdout by default."""
     return partial(logger.warning, extra=STDOUT) if world.rank == 0 else (lambda line: None)
 

@@ -75,8 +75,8 @@ def _stored_position(plan: RunPlan, *, newest: bool) -> tuple[DataPosition, Any]
     from pipeline.checkpointing import dcp  # slow to import
 
     own = find_latest(plan.settings.checkpoint) if newest and plan.settings.checkpoint is not None else None
-    folder = own or (None if plan.resume is None else plan.resume.folder)
-    values = None if folder is None else attempt(lambda: dcp.read_values(folder))
+    directory = own or (None if plan.resume is None else plan.resume.folder)
+    values = None if directory is None else attempt(lambda: dcp.read_values(directory))
     if values is None or isinstance(values, UserError) or "position" not in values:  # it may have been rotated away
         return plan.position, None
     return DataPosition(**values["position"]), values.get("stream")

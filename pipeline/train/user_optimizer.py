@@ -102,14 +102,14 @@ def warn_of_lost_updates(bound: BoundOptimizer | None, weights: Weights) -> None
     )
 
 
-def check_same_optimizer(states: Mapping[str, Any], user: UserOptimizer | None, *, folder: str) -> None:
+def check_same_optimizer(states: Mapping[str, Any], user: UserOptimizer | None, *, directory: str) -> None:
     """Raise `UserError` unless a checkpoint with these `states` has the same kind of optimiser object as the run."""
     stored = states.get(UserOptimizerState.name, {}).get("kind")
     own = None if user is None else describe(user.optimizer, user.scheduler)
     if stored != own:
         built_in = "an optimiser chosen by --optimizer"
         raise UserError(
-            f"{folder} was written with {stored or built_in}, this run has {own or built_in}; give the same, or "
+            f"{directory} was written with {stored or built_in}, this run has {own or built_in}; give the same, or "
             "--init to load the weights only"
         )
 

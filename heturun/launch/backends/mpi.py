@@ -93,12 +93,12 @@ def environment() -> dict[str, str]:
     return {} if "OMPI_MCA_mpi_yield_when_idle" in os.environ else {"OMPI_MCA_mpi_yield_when_idle": "1"}
 
 
-def _options(mpirun: Mpirun, network: Network, folder: Path) -> list[str]:
+def _options(mpirun: Mpirun, network: Network, directory: Path) -> list[str]:
     new = mpirun.major >= 5
     mca = "--prtemca" if new else "--mca"
     options = ["--allow-run-as-root"] if os.geteuid() == 0 else []
     options += ["--oversubscribe", "--bind-to", "none"]
-    options += [mca, "prte_local_tmpdir_base" if new else "orte_local_tmpdir_base", str(folder)]
+    options += [mca, "prte_local_tmpdir_base" if new else "orte_local_tmpdir_base", str(directory)]
     if network.remote_dir is not None:
         options += [mca, "prte_remote_tmpdir_base" if new else "orte_remote_tmpdir_base", network.remote_dir]
     options += [mca, "prte_keep_fqdn_hostnames" if new else "orte_keep_fqdn_hostnames", "1"]

@@ -73,10 +73,10 @@ class ServiceStarter:
                 self._changed.notify_all()
 
     def _run(self, node: Node, *, local_only: bool, root: str | None) -> str:
-        with tempfile.TemporaryDirectory(prefix="heturun.ssh.") as folder:
+        with tempfile.TemporaryDirectory(prefix="heturun.ssh.") as directory:
             try:
                 nodes = [node] if node is self._own else [self._own, node]
-                routes = find_routes(self._plan, folder=Path(folder), identity=self._identity, nodes=nodes)
+                routes = find_routes(self._plan, folder=Path(directory), identity=self._identity, nodes=nodes)
             except UserError as error:
                 return str(error)
             argv = isolated_command("heturun.host.service")

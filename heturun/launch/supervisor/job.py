@@ -610,15 +610,15 @@ def run_job(
     status: int | None = None
     with handling_signals() as signals:
         while status is None:
-            with private_folder() as folder:
-                routes, previous = find_routes(plan, folder=folder, identity=identity), job
+            with private_folder() as directory:
+                routes, previous = find_routes(plan, folder=directory, identity=identity), job
                 console = Console(plan.processes, log_dir) if previous is None else previous.console
-                job = Job(plan, routes, console, mpirun=mpirun, folder=folder, rules=rules, previous=previous)
-                status = _run_attempt(job, previous, signals, folder)
+                job = Job(plan, routes, console, mpirun=mpirun, folder=directory, rules=rules, previous=previous)
+                status = _run_attempt(job, previous, signals, directory)
     return status
 
 
-def _run_attempt(job: Job, previous: Job | None, signals: Signals, folder: Path) -> int | None:
+def _run_attempt(job: Job, previous: Job | None, signals: Signals, directory: Path) -> int | None:
     """Start a job and supervise it; return what `Job.run` returns."""
     try:
         signals.forward = job.events
@@ -630,17 +630,17 @@ def _run_attempt(job: Job, previous: Job | None, signals: Signals, folder: Path)
             if isinstance(event := previous.events.get(), Signalled):
                 job.events.put(event)
         job.start()
-        serve_status(folder, job.plan.command, job.snapshot)
+        serve_status(directory, job.plan.command, job.snapshot)
         return job.run()
     finally:
         job.kill_all()
 
 
-def serve_status(folder: Path, command: Sequence[str], snapshot: Callable[[float], JobSnapshot]) -> None:
+def serve_status(directory: Path, command: Sequence[str], snapshot: Callable[[float], JobSnapshot]) -> None:
     """Answer `heturun top` until this process exits. The job also runs if the status server cannot start."""
     about, started_at = {"pid": os.getpid(), "command": shlex.join(command)}, time.monotonic()
     with contextlib.suppress(OSError):
-        StatusServer(folder, about, lambda: snapshot(time.monotonic() - started_at).to_values())
+        StatusServer(directory, about, lambda: snapshot(time.monotonic() - started_at).to_values())
 
 
 def _shell_status(status: int) -> int:
@@ -688,8 +688,8 @@ def handling_signals() -> Iterator[Signals]:
 def private_folder() -> Iterator[Path]:
     """Create the job's temporary directory; in /tmp if mpirun would split the name of the user's TMPDIR."""
     simple = re.fullmatch(r"[\w./+-]*", tempfile.gettempdir(), re.ASCII)
-    folder = Path(tempfile.mkdtemp(prefix="heturun-", dir=None if simple else "/tmp"))
+    directory = Path(tempfile.mkdtemp(prefix="heturun-", dir=None if simple else "/tmp"))
     try:
-        yield folder
+        yield directory
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)

@@ -120,8 +120,8 @@ class Relauncher:
     def run(self) -> int:
         """Run the job to its end, and return the exit status."""
         self._signals.forward = self._events
-        with private_folder() as folder:
-            serve_status(folder, self._first.command, self._snapshot)
+        with private_folder() as directory:
+            serve_status(directory, self._first.command, self._snapshot)
             outcome: Pause | int = self._adopt()
             try:
                 while isinstance(outcome, Pause):
@@ -274,9 +274,9 @@ class Relauncher:
         self._planning, self._proposal, self._batches_left = None, None, []
         self._console.add(*plan.processes)
         self._remember()
-        with private_folder() as folder:
+        with private_folder() as directory:
             job = self._job = ReplannedJob(
-                plan, routes, self._console, mpirun=None, folder=folder, rules=self._faults,
+                plan, routes, self._console, mpirun=None, folder=directory, rules=self._faults,
                 members=self._members, observe=self._observe, review=self._review, last_save=self._last_save,
             )  # fmt: skip
             try:

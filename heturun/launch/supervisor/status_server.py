@@ -30,19 +30,19 @@ class StatusServer:
     """Serves snapshots of a job to local clients of the same user.
 
     Args:
-        folder: private directory for the endpoint file.
+        directory: private directory for the endpoint file.
         about: additional entries of that file.
         snapshot: returns the current state as JSON values; called from several threads.
     """
 
-    def __init__(self, folder: Path, about: Mapping[str, Any], snapshot: Callable[[], dict[str, Any]]) -> None:
+    def __init__(self, directory: Path, about: Mapping[str, Any], snapshot: Callable[[], dict[str, Any]]) -> None:
         self._key, self._snapshot = secrets.token_bytes(32), snapshot
         listener = wire.listen(local_only=True)
         address = wire.join_address("127.0.0.1", int(listener.getsockname()[1]))
         self._pending = PendingConnections(listener)
         threading.Thread(target=self._accept, name="status-server", daemon=True).start()
         text = json.dumps({**about, "address": address, "key": self._key.hex(), "cipher": CIPHER_NAME})
-        file = os.open(folder / FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        file = os.open(directory / FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(file, "w", encoding="utf-8") as opened:
             opened.write(text)
 

@@ -30,8 +30,8 @@ class TrainerSnapshots:
     """
 
     def __init__(self, snapshots: Snapshots, rank: int) -> None:
-        self.snapshots, folder = snapshots, snapshots.resumed()
-        self.resumed = None if folder is None else _unpack(folder, rank)
+        self.snapshots, directory = snapshots, snapshots.resumed()
+        self.resumed = None if directory is None else _unpack(directory, rank)
         self._due_at: float | None = None  # None until the first step
 
     def before_step(self, job: TrainerJob, output_dir: str, *, loads_best: bool) -> None:

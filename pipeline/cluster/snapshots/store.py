@@ -78,9 +78,9 @@ class SnapshotStore:
         }
 
     def _holds(self, snapshot: SnapshotId, part: int) -> bool:
-        files, folder = self.record(snapshot, part), self.folder(snapshot)
+        files, directory = self.record(snapshot, part), self.folder(snapshot)
         with suppress(OSError):
-            return bool(files) and all((folder / name).stat().st_size == each.size for name, each in files.items())
+            return bool(files) and all((directory / name).stat().st_size == each.size for name, each in files.items())
         return False
 
     def verify(self, snapshot: SnapshotId) -> None:
@@ -203,9 +203,9 @@ def local_store(environment: Mapping[str, str]) -> SnapshotStore | None:
 def local_snapshot(path: str | Path) -> tuple[SnapshotStore, SnapshotId] | None:
     """Return the store of this worker's host and the snapshot in it, if `path` is the folder of one."""
     store = local_store(os.environ)
-    if store is None or (folder := Path(path).resolve()).parent != store.directory.resolve():
+    if store is None or (directory := Path(path).resolve()).parent != store.directory.resolve():
         return None
-    return store, SnapshotId.parse(folder.name)
+    return store, SnapshotId.parse(directory.name)
 
 
 def _download(

@@ -73,7 +73,7 @@ def translate(args: ParsedArgs, *, samples: int, started: str, cores: int, gpus:
     Raises:
         UserError: a flag has an unsupported value.
     """
-    argv, folder = static_argv(args), run_directory(args, started=started)
+    argv, directory = static_argv(args), run_directory(args, started=started)
     loader_workers = min(args["num_workers"], max(0, cores // processes(args)))
     warnings = check_flags(FLAGS, args.values) + list(_without_effect(args)) + list(neighbourhood_warnings(args))
     batch = min(args["batch_size"], max(1, samples // args["n_mpi_process"]))
@@ -95,8 +95,8 @@ def translate(args: ParsedArgs, *, samples: int, started: str, cores: int, gpus:
         *epoch_based_argv(args, iterations=iterations),
     ]
     return ChocoJob(
-        folder,
-        (*argv, *_outputs(args, folder)),
+        directory,
+        (*argv, *_outputs(args, directory)),
         tuple(_launcher_argv(args, far=far, crowded=not far and not gpus and processes(args) > cores)),
         tuple(warnings),
         batch_size=batch,
@@ -207,11 +207,11 @@ def _checkpointing(args: ParsedArgs) -> Iterator[str]:
         yield "--evaluate"
 
 
-def _outputs(args: ParsedArgs, folder: PurePath) -> Iterator[str]:
+def _outputs(args: ParsedArgs, directory: PurePath) -> Iterator[str]:
     if not args["train_fast"]:
-        yield from ("--checkpoint", str(folder / "checkpoints"))
-    yield from ("--out", str(folder / "report"), "--runs", str(folder / "tensorboard"))
-    yield from ("--metrics", str(folder / "metrics.jsonl"), "--disp-batches", "1")
+        yield from ("--checkpoint", str(directory / "checkpoints"))
+    yield from ("--out", str(directory / "report"), "--runs", str(directory / "tensorboard"))
+    yield from ("--metrics", str(directory / "metrics.jsonl"), "--disp-batches", "1")
 
 
 def _launcher_argv(args: ParsedArgs, *, far: bool, crowded: bool) -> Iterator[str]:

@@ -46,8 +46,8 @@ def archive_previous_run(folder: Path) -> Path | None:
     return archive
 
 
-def _entries(folder: Path) -> list[Path]:
-    return list(folder.iterdir()) if folder.is_dir() else []
+def _entries(directory: Path) -> list[Path]:
+    return list(directory.iterdir()) if directory.is_dir() else []
 
 
 class ZooCheckpointDir:

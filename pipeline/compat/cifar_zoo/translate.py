@@ -148,22 +148,22 @@ def translate(args: ParsedArgs, *, cores: int, data: str | None = None) -> ZooJo
     if args["evaluate"] and resumed is None:
         raise UserError("--evaluate needs --resume DIR to name the weights to test")
     remarks = check_flags(FLAGS, args.values)
-    folder = PurePath(args["checkpoint"] or (run_directory(resumed) if resumed else DEFAULT_DIRECTORY))
+    directory = PurePath(args["checkpoint"] or (run_directory(resumed) if resumed else DEFAULT_DIRECTORY))
     values: dict[str, Any] = settings_fields(FLAGS, args.values) | {
         "model": model_of(args),
         "data": args["dataset_dir"] or data or DEFAULT_DATA,
         "lr_milestones": tuple(sorted(set(args["schedule"]))),
         "workers": min(args["workers"], max(0, cores - 1)),
-        "checkpoint": None if args["evaluate"] else str(folder),
+        "checkpoint": None if args["evaluate"] else str(directory),
         "resume": None if resumed is None else str(resumed),
-        "out": str(folder / "report"),
-        "runs": str(folder / "tensorboard"),
+        "out": str(directory / "report"),
+        "runs": str(directory / "tensorboard"),
     }
     try:
         settings = Settings(pipeline="dp", lr_schedule="step", warmup_epochs=0.0, keep=1, **values)
     except UserError as error:
         raise UserError(translate_error(str(error))) from None
-    return ZooJob(settings, folder, tuple(remarks))
+    return ZooJob(settings, directory, tuple(remarks))
 
 
 def fit_batch_size(job: ZooJob, *, samples: int, processes: int, called: str = "--train-batch") -> ZooJob:

@@ -117,7 +117,7 @@ def translate(
     if args["batch_size"] < processes:
         raise UserError(f"--batch-size {args['batch_size']}: {processes} processes share it; give as many or more")
     local = args["local_sgd"] and not args["evaluate"]
-    folder = run_directory(resumed) if resumed else PurePath(DEFAULT_DIRECTORY)
+    directory = run_directory(resumed) if resumed else PurePath(DEFAULT_DIRECTORY)
     values = settings_fields(FLAGS, args)
     values |= {
         "model": f"{networks}:{'pretrained_' if args['pretrained'] else ''}{args['arch']}",
@@ -127,10 +127,10 @@ def translate(
         "workers": min(-(-args["workers"] // processes), max(0, cores - 1)),
         "seed": args["seed"] or 0,
         "lr_milestones": tuple(range(LR_DECAY_EPOCHS, max(args["epochs"], LR_DECAY_EPOCHS + 1), LR_DECAY_EPOCHS)),
-        "checkpoint": None if args["evaluate"] else str(folder),
+        "checkpoint": None if args["evaluate"] else str(directory),
         "resume": None if resumed is None else str(resumed),
-        "out": str(folder / "report"),
-        "runs": str(folder / "tensorboard"),
+        "out": str(directory / "report"),
+        "runs": str(directory / "tensorboard"),
         "local_sgd": local,
         "sync_buffers": local,  # evaluate with averaged BatchNorm statistics too
     }
@@ -139,7 +139,7 @@ def translate(
         settings = Settings(pipeline="dp", lr_schedule="step", warmup_epochs=0.0, keep=1, **kept)
     except UserError as error:
         raise UserError(translate_error(str(error))) from None
-    return ZooJob(settings, folder, tuple(check_flags(FLAGS, args)))
+    return ZooJob(settings, directory, tuple(check_flags(FLAGS, args)))
 
 
 def translate_error(text: str) -> str:

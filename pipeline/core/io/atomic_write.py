@@ -44,9 +44,9 @@ def write_bytes(path: Path, content: bytes) -> None:
         os.fsync(file.fileno())
 
 
-def fsync_directory(folder: Path) -> None:
+def fsync_directory(directory: Path) -> None:
     """Flush a directory's entries to disk."""
-    descriptor = os.open(folder, os.O_RDONLY)
+    descriptor = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(descriptor)
     finally:
@@ -77,23 +77,23 @@ def atomic_replace(what: str, path: Path, *, mark: str = "") -> Iterator[Path]:
         raise UserError(f"{what}: cannot be written: {why}") from error
 
 
-def describe_write_error(error: BaseException, folder: Path, *, needed_bytes: int = 0) -> str:
+def describe_write_error(error: BaseException, directory: Path, *, needed_bytes: int = 0) -> str:
     """Describe a write error in one line; for a full disk, name the disk and its free bytes.
 
     Args:
-        folder: the target directory. Call this before removing partial files, which frees space.
+        directory: the target directory. Call this before removing partial files, which frees space.
         needed_bytes: the size of the write; it identifies a full disk when a library hides the OS error.
     """
-    while not folder.exists() and folder != folder.parent:
-        folder = folder.parent
+    while not directory.exists() and directory != directory.parent:
+        directory = directory.parent
     try:
-        free_bytes = shutil.disk_usage(folder).free
+        free_bytes = shutil.disk_usage(directory).free
     except OSError:
         return first_line(error)
     if not is_disk_full(error, free_bytes=free_bytes, needed_bytes=needed_bytes):
         return first_line(error)
     needed = f", {needed_bytes:,} are needed" if needed_bytes else ""
-    return f"the disk is full: {free_bytes:,} bytes are free on {_disk_of(folder)}{needed}"
+    return f"the disk is full: {free_bytes:,} bytes are free on {_disk_of(directory)}{needed}"
 
 
 def is_disk_full(error: BaseException, *, free_bytes: int, needed_bytes: int) -> bool:
@@ -107,9 +107,9 @@ def is_disk_full(error: BaseException, *, free_bytes: int, needed_bytes: int) ->
     return any(number in _FULL for number in numbers) if numbers else free_bytes < needed_bytes
 
 
-def _disk_of(folder: Path) -> str:
+def _disk_of(directory: Path) -> str:
     """Return the mount point and host of a directory, such as "/mnt/data of host w0"."""
-    mount = folder.absolute()
+    mount = directory.absolute()
     while not os.path.ismount(mount):
         mount = mount.parent
     return f"{mount} of host {socket.gethostname()}"

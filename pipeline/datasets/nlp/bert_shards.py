@@ -45,14 +45,14 @@ _CHUNK_CACHE = {"rdcc_nbytes": 32 << 20, "rdcc_nslots": 10_007}  # per key and f
 def load(options: Options) -> Splits:
     """Load the `*.hdf5` shards of a directory; those with `_test_` in their names are the validation set."""
     remedy = "give --data DIR with *.hdf5 shards in it, made by heturun prepare-wiki"
-    folder = required_data_dir(options.data_dir, what="wiki", remedy=remedy)
-    files = sorted(folder.glob("*.hdf5"), key=_natural)
+    directory = required_data_dir(options.data_dir, what="wiki", remedy=remedy)
+    files = sorted(directory.glob("*.hdf5"), key=_natural)
     train = [file for file in files if "_test_" not in file.name]
     val = [file for file in files if "_test_" in file.name]
     if not train:
-        raise UserError(f"wiki: no *.hdf5 shards to train on in {folder}; {remedy}")
+        raise UserError(f"wiki: no *.hdf5 shards to train on in {directory}; {remedy}")
     if options.validation and not val:
-        options.warn(f"wiki: no shard in {folder} has _test_ in its name; training goes on without validation")
+        options.warn(f"wiki: no shard in {directory} has _test_ in its name; training goes on without validation")
     return Splits(_split(train, options), _split(val, options) if val and options.validation else None)
 
 

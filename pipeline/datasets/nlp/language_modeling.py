@@ -39,11 +39,11 @@ def load_ptb(options: Options) -> Splits:
     return _load("ptb", "ptb.{}.txt", ("", "penn-treebank"), options)
 
 
-def _load(name: str, files: str, folders: Sequence[str], options: Options) -> Splits:
+def _load(name: str, files: str, directories: Sequence[str], options: Options) -> Splits:
     train, valid = files.format("train"), files.format("valid")
     remedy = f"give --data DIR with {train} and {valid} in it"
     given = required_data_dir(options.data_dir, what=name, remedy=remedy)
-    found = next((given / folder for folder in folders if (given / folder / train).is_file()), None)
+    found = next((given / directory for directory in directories if (given / directory / train).is_file()), None)
     if found is None:
         raise UserError(f"{name}: no {train} in {given}; {remedy}")
     text = list(words(found / train))

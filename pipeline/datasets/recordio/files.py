@@ -310,10 +310,10 @@ def find_files(given: str) -> list[Path]:
 def _find(path: Path) -> list[Path]:
     if path.is_file():
         return [path]
-    folder, pattern = (path, r".*\.rec") if path.is_dir() else (path.parent, path.name)
+    directory, pattern = (path, r".*\.rec") if path.is_dir() else (path.parent, path.name)
     try:
         matching = re.compile(pattern).fullmatch
-        found = sorted(file for file in folder.iterdir() if file.is_file() and matching(file.name))
+        found = sorted(file for file in directory.iterdir() if file.is_file() and matching(file.name))
     except (OSError, re.error):
         found = []
     if not found:

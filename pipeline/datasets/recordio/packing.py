@@ -27,17 +27,19 @@ def list_images(root: Path, suffixes: Sequence[str], *, recursive: bool) -> tupl
     Without `recursive`, only `root` itself is listed, with label 0.
     """
     found: list[ListEntry] = []
-    folders: list[str] = []
+    directories: list[str] = []
     for place, below, files in os.walk(root, followlinks=True):
         below.sort()
         names = [file for file in sorted(files) if os.path.splitext(file)[1].lower() in suffixes]
-        folder = os.path.relpath(place, root)
+        directory = os.path.relpath(place, root)
         for file in names:
-            found.append(ListEntry(len(found), (float(len(folders)),), os.path.normpath(os.path.join(folder, file))))
-        folders += [folder] if names else []
+            found.append(
+                ListEntry(len(found), (float(len(directories)),), os.path.normpath(os.path.join(directory, file)))
+            )
+        directories += [directory] if names else []
         if not recursive:
             break
-    return found, folders
+    return found, directories
 
 
 def shuffled(images: Sequence[ListEntry]) -> list[ListEntry]:
@@ -145,10 +147,10 @@ def encode_records(
         yield from _readable(map(make, images), say)
 
 
-def _readable(made: Iterable[tuple[int, bytes] | str], say: Callable[[str], None]) -> Iterator[tuple[int, bytes]]:
+def _readable(made: Iterable[tuple[int, bytes] | str], log: Callable[[str], None]) -> Iterator[tuple[int, bytes]]:
     for record in made:
         if isinstance(record, str):
-            say(f"left out: {record}")
+            log(f"left out: {record}")
         else:
             yield record
 

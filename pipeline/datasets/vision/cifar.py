@@ -68,14 +68,16 @@ def load_cifar100(options: Options) -> Splits:
 
 def load_variant(variant: Variant, options: Options) -> Splits:
     """Load CIFAR-10, CIFAR-100 or a modified `Variant` of them."""
-    folder = _find_folder(variant, options.data_dir)
+    directory = _find_folder(variant, options.data_dir)
     size = options.image_size or 32
     training = (
         cifar_train_transforms(size, options.rotation_degrees) if variant.augmented else cifar_eval_transforms(size)
     )
     return Splits(
-        _split(variant, folder, variant.train, training, options.seed),
-        _split(variant, folder, variant.val, cifar_eval_transforms(size), options.seed) if options.validation else None,
+        _split(variant, directory, variant.train, training, options.seed),
+        _split(variant, directory, variant.val, cifar_eval_transforms(size), options.seed)
+        if options.validation
+        else None,
     )
 
 
@@ -90,8 +92,8 @@ def _find_folder(variant: Variant, data_dir: Path | None) -> Path:
     return existing_directory(given / variant.folder, what=variant.name, remedy=remedy)
 
 
-def _split(variant: Variant, folder: Path, files: tuple[str, ...], steps: tuple[Step, ...], seed: int) -> Split:
-    read = [_read(folder / file, variant) for file in files]
+def _split(variant: Variant, directory: Path, files: tuple[str, ...], steps: tuple[Step, ...], seed: int) -> Split:
+    read = [_read(directory / file, variant) for file in files]
     pixels, labels = (torch.cat(parts) for parts in zip(*read, strict=True))
     images = Images(TensorImages(pixels), len(labels), Chain((*steps, variant.normalise)), seed)
     return Split(inputs=images, targets=Labels(labels), size=len(labels), num_classes=variant.num_classes)

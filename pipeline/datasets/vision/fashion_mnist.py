@@ -27,18 +27,18 @@ BYTES = 8  # IDX's type code for uint8
 def load(options: Options) -> Splits:
     """Return images of (3, 28, 28), or of `image_size`, in 10 classes."""
     remedy = "apt-get install dataset-fashion-mnist, or give --data DIR with its four files"
-    folder = required_data_dir(options.data_dir or DEBIAN, what="Fashion-MNIST", remedy=remedy)
+    directory = required_data_dir(options.data_dir or DEBIAN, what="Fashion-MNIST", remedy=remedy)
     normalise = Normalise((MEAN,) * 3, (STD,) * 3)
     augment = Chain((PadAndCrop(2), RandomFlip(), normalise))
     return Splits(
-        _split(folder, "train", augment, options),
-        _split(folder, "t10k", normalise, options) if options.validation else None,
+        _split(directory, "train", augment, options),
+        _split(directory, "t10k", normalise, options) if options.validation else None,
     )
 
 
-def _split(folder: Path, name: str, transform: Chain | Normalise, options: Options) -> Split:
-    labels = read_idx(folder / f"{name}-labels-idx1-ubyte.gz").long()
-    pixels = read_idx(folder / f"{name}-images-idx3-ubyte.gz")[:, None]
+def _split(directory: Path, name: str, transform: Chain | Normalise, options: Options) -> Split:
+    labels = read_idx(directory / f"{name}-labels-idx1-ubyte.gz").long()
+    pixels = read_idx(directory / f"{name}-images-idx3-ubyte.gz")[:, None]
     if options.image_size not in (None, pixels.shape[-1]):
         small = pixels.float()
         larger = torch.nn.functional.interpolate(small, size=options.image_size, mode="bilinear", align_corners=False)

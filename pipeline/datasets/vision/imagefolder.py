@@ -65,11 +65,11 @@ class ImageFiles:
 def load(options: Options) -> Splits:
     """Load DIR/train, and DIR/val or DIR/test if present."""
     remedy = "give --data DIR with train/<class>/*.jpg and val/<class>/*.jpg in it"
-    folder = required_data_dir(options.data_dir, what="imagefolder", remedy=remedy)
-    train = existing_directory(folder / "train", what="imagefolder", remedy=remedy)
-    held_out = [folder / name for name in ("val", "test") if (folder / name).is_dir()]
+    directory = required_data_dir(options.data_dir, what="imagefolder", remedy=remedy)
+    train = existing_directory(directory / "train", what="imagefolder", remedy=remedy)
+    held_out = [directory / name for name in ("val", "test") if (directory / name).is_dir()]
     if not held_out and options.validation:
-        options.warn(f"imagefolder: neither val/ nor test/ in {folder}; training goes on without validation")
+        options.warn(f"imagefolder: neither val/ nor test/ in {directory}; training goes on without validation")
     return from_folders(train, held_out[0] if held_out else None, options)
 
 
@@ -145,8 +145,8 @@ def scan(root: Path, present: list[str], classes: list[str] | None = None) -> Im
 
 
 def _images_below(root: Path, name: str) -> Iterator[bytes]:
-    for folder, _, files in os.walk(root / name, followlinks=True):
-        inside = os.path.relpath(folder, root)
+    for directory, _, files in os.walk(root / name, followlinks=True):
+        inside = os.path.relpath(directory, root)
         for file in files:
             if file.lower().endswith(SUFFIXES) and not file.startswith("."):
                 yield os.fsencode(os.path.join(inside, file))

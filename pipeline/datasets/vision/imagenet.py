@@ -27,9 +27,9 @@ def load(options: Options) -> Splits:
 
 def _folders(options: Options) -> tuple[Path, Path | None]:
     if options.data_dir is not None:
-        folder = required_data_dir(options.data_dir, what="imagenet", remedy=_REMEDY)
-        train = existing_directory(folder / "train", what="imagenet", remedy=_REMEDY)
-        return train, folder / "val" if (folder / "val").is_dir() else None
+        directory = required_data_dir(options.data_dir, what="imagenet", remedy=_REMEDY)
+        train = existing_directory(directory / "train", what="imagenet", remedy=_REMEDY)
+        return train, directory / "val" if (directory / "val").is_dir() else None
     train_root, val_root = (options.environment.get(f"IMAGENET_{part}_ROOT") for part in ("TRAIN", "VAL"))
     train = required_data_dir(Path(train_root) if train_root else None, what="imagenet", remedy=_REMEDY)
     if not val_root:

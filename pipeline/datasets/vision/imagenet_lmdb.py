@@ -98,11 +98,11 @@ def load(options: Options) -> Splits:
         UserError: train.lmdb is missing, or a database is empty, truncated or of another format.
     """
     given = required_data_dir(options.data_dir, what="imagenet-lmdb", remedy=_REMEDY)
-    folder = next((each for each in (given, given / "lmdb") if (each / "train.lmdb").exists()), None)
-    if folder is None:
+    directory = next((each for each in (given, given / "lmdb") if (each / "train.lmdb").exists()), None)
+    if directory is None:
         raise UserError(f"imagenet-lmdb: no train.lmdb in {given} or {given / 'lmdb'}; {_REMEDY}")
     training, validation = treatments(options.image_size or 224)
-    train, val = _split(folder / "train.lmdb", training, options.seed), folder / "val.lmdb"
+    train, val = _split(directory / "train.lmdb", training, options.seed), directory / "val.lmdb"
     if options.validation and not val.exists():
         options.warn(f"imagenet-lmdb: no {val}; training goes on without validation")
     return Splits(train, _split(val, validation, options.seed) if options.validation and val.exists() else None)

@@ -7,6 +7,7 @@ import inspect
 import json
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -172,6 +173,28 @@ def default_loss(model: nn.Module, batch: Any) -> Tensor:
             "a function (model, batch) -> loss"
         )
     return loss
+
+
+def check_loss(loss: object) -> None:
+    """Raise `UserError` unless `loss` is None or can be called as loss(model, batch)."""
+    if loss is None:
+        return
+    expected = "expected a function (model, batch) -> mean loss"
+    if isinstance(loss, type) or not callable(loss):
+        raise UserError(f"loss is a {type(loss).__name__}; {expected}")
+    function = loss.func if isinstance(loss, partial) else loss
+    name = getattr(function, "__name__", type(function).__name__)
+    if getattr(function, "__module__", None) in (F.__name__, nn.MSELoss.__module__):
+        raise UserError(
+            f"loss={name} takes (output, target); {expected}, such as lambda model, batch: "
+            "criterion(model(batch[0]), batch[1])"
+        )
+    try:
+        inspect.signature(loss, follow_wrapped=False).bind("model", "batch")
+    except ValueError:  # a built-in function may have no signature
+        return
+    except TypeError as error:
+        raise UserError(f"loss={name}: {error}; {expected}") from None
 
 
 def loss_and_metrics(result: Any) -> tuple[Tensor, dict[str, Tensor]]:

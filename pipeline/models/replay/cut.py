@@ -22,7 +22,7 @@ from pipeline.models.global_rng import kept_generators, seeded
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.modes import enter_training_mode, saved_modes
 from pipeline.models.quantised import prepare_for_training
-from pipeline.models.replay.batch import BatchFormat, Loss, default_loss, loss_and_metrics
+from pipeline.models.replay.batch import BatchFormat, Loss, check_loss, default_loss, loss_and_metrics
 from pipeline.models.replay.blocks import Recipe
 from pipeline.models.replay.check import check_copy_is_private, check_cut
 from pipeline.models.replay.chunked_head import ChunkedHead, whole_logit_bytes
@@ -137,8 +137,7 @@ def cut(
         UserError: the model cannot be cut.
     """
     check_is_module(model)
-    if loss is not None and (isinstance(loss, type) or not callable(loss)):
-        raise UserError(f"loss is a {type(loss).__name__}; expected a function (model, batch) -> mean loss")
+    check_loss(loss)
     if stored is None and (on_meta := first_on_meta(model)) is not None:
         raise UserError(f"{on_meta} is on the meta device; give init=, a hub name, a directory or a safetensors file")
     batches, loss = example if isinstance(example, BatchFormat) else BatchFormat(example), loss or default_loss

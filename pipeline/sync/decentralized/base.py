@@ -87,18 +87,18 @@ class Neighbours:
         members = self.group.members
         return frozenset(members[at] for at, row in enumerate(self.matrix) if self.place in row and at != self.place)
 
-    def tell(self, payload: Payload, stream: str = "gossip") -> CommGenerator[Mapping[Peer, Payload]]:
+    def exchange(self, payload: Payload, stream: str = "gossip") -> CommGenerator[Mapping[Peer, Payload]]:
         """Send the payload to all out-neighbours, and return the in-neighbours' payloads. Once per step and stream.
 
         Raises:
             GroupBroken: a neighbour was lost meanwhile.
         """
-        return self.tell_each(dict.fromkeys(self.gives, payload), stream)
+        return self.exchange_each(dict.fromkeys(self.gives, payload), stream)
 
-    def tell_each(
+    def exchange_each(
         self, payloads: Mapping[Peer, Payload], stream: str = "gossip"
     ) -> CommGenerator[Mapping[Peer, Payload]]:
-        """Like `tell`, with a separate payload for each out-neighbour."""
+        """Like `exchange`, with a separate payload for each out-neighbour."""
         takes = self.takes
         given = {peer: payloads.get(peer, ()) for peer in sorted({*payloads, *takes})}
         if not given:
@@ -106,9 +106,11 @@ class Neighbours:
         theirs = yield from exchange(given, stream, self.group.round, generations=self.group.generations)
         return {peer: payload for peer in takes if (payload := theirs[peer]) is not None}
 
+    tell, tell_each = exchange, exchange_each  # their names in release 1cac1df
+
     def mixed(self, x: Tensor, stream: str = "gossip") -> CommGenerator[Tensor]:
-        """Return sum_j w_ij x_j as a new tensor; raises as `tell`."""
-        theirs = yield from self.tell((x,), stream)
+        """Return sum_j w_ij x_j as a new tensor; raises as `exchange`."""
+        theirs = yield from self.exchange((x,), stream)
         return self.weighted(x, lambda peer: theirs[peer][0])
 
     def weighted(self, own: Tensor, theirs: Callable[[Peer], Tensor]) -> Tensor:

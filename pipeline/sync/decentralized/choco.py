@@ -71,7 +71,7 @@ class Choco(EstimatingGossip):
     def gossip(self, x: Tensor, near: Neighbours, learning_rate: float) -> CommGenerator[Tensor]:
         if near.first:
             self._copies = NeighbourEstimates(self._compressor, self._parts)
-        operations: list[CommGenerator[Any]] = [near.tell(self._copies.tell(x, near))]
+        operations: list[CommGenerator[Any]] = [near.exchange(self._copies.advance(x, near))]
         if near.first and self._auto_tune:
             operations.append(self._tune_stepsize(x, near))
         theirs, *tuned = yield from run_all(operations)

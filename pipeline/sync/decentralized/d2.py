@@ -55,7 +55,7 @@ class D2(Gossip):
         if near.first:
             self._correction = torch.zeros_like(x)
         corrected = x + self._correction
-        theirs = yield from near.tell((corrected,))
+        theirs = yield from near.exchange((corrected,))
         difference = near.weighted(torch.zeros_like(x), lambda peer: theirs[peer][0].to(corrected) - corrected)
         self._correction = difference.div_(2).add_(self._correction)
         return x + self._correction

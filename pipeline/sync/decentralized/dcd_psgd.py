@@ -34,7 +34,7 @@ class DcdPsgd(EstimatingGossip):
             self._copies = NeighbourEstimates(self._compressor, self._parts)
         elif self._whole:  # the estimate equals the weights before the update
             x = x + (self._copies.heard - self._copies.own)
-        theirs = yield from near.tell(self._copies.tell(x, near))
+        theirs = yield from near.exchange(self._copies.advance(x, near))
         self._copies.hear(theirs, near)
         return self._copies.own.clone()
 

@@ -71,7 +71,7 @@ class DeepSqueeze(Gossip):
             self._compressor, x, self._parts, error=self._error, seed=near.seed
         )
         payload = codec.encode(x)
-        theirs = yield from near.tell(payload)
+        theirs = yield from near.exchange(payload)
         own = codec.decode(payload, x)
         mixed = near.weighted(own, lambda peer: codec.decode(theirs[peer], x))
         return x + self._stepsize * (mixed - own)

@@ -67,7 +67,7 @@ class EcdPsgd(Gossip):
         codec, a = (PerParameterCodec(Uncompressed(), x), 1.0) if uncompressed else (self._codec, near.age / 2)
         payload = codec.encode(torch.lerp(self._before, x, a))
         self._before = x
-        theirs = yield from near.tell(payload)
+        theirs = yield from near.exchange(payload)
         received = near.weighted(codec.decode(payload, x), lambda peer: codec.decode(theirs[peer], x))
         self._heard = torch.lerp(self._heard, received, 1 / a)
         return x.clone()

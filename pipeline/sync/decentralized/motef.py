@@ -124,8 +124,8 @@ class Motef(Gossip):
             self._v = self._m
         elif self._whole:
             x = x + self._stepsize * (self._x_estimates.heard - self._x_estimates.own)
-        x_payload, v_payload = self._x_estimates.tell(x, near), self._v_estimates.tell(self._v, near)
-        theirs = yield from near.tell((*x_payload, *v_payload))
+        x_payload, v_payload = self._x_estimates.advance(x, near), self._v_estimates.advance(self._v, near)
+        theirs = yield from near.exchange((*x_payload, *v_payload))
         self._x_estimates.hear({peer: payload[: len(x_payload)] for peer, payload in theirs.items()}, near)
         self._v_estimates.hear({peer: payload[len(x_payload) :] for peer, payload in theirs.items()}, near)
         return x

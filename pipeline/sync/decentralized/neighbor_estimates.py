@@ -31,7 +31,7 @@ OWN, HEARD = "public_copy", "heard_copies"  # y_i and s_i in checkpoints
 
 
 class NeighbourEstimates:
-    """The estimates of one vector, (n,), on one replica. Call `tell` before every exchange and `hear` after it.
+    """The estimates of one vector, (n,), on one replica. Call `advance` before every exchange and `hear` after it.
 
     Attributes:
         own: y_i.
@@ -59,7 +59,7 @@ class NeighbourEstimates:
         estimates.own, estimates.heard = known[OWN + of], known[HEARD + of]
         return estimates
 
-    def tell(self, x: Tensor, near: Neighbours) -> Payload:
+    def advance(self, x: Tensor, near: Neighbours) -> Payload:
         """Advance y_i towards x, and return the payload that every out-neighbour must now receive."""
         if near.first:
             self.own = self._sent = x.clone()
@@ -72,6 +72,8 @@ class NeighbourEstimates:
             self._sent = self.own
             return (self.own,)
         return payload
+
+    tell = advance  # its name in release 1cac1df
 
     def hear(self, theirs: Mapping[Peer, Payload], near: Neighbours) -> None:
         """Add the in-neighbours' payloads of this step to s_i."""

@@ -108,7 +108,7 @@ def _relay(
     """Send each neighbour the sum without its own contribution, and return the neighbours' messages."""
     total, count = _sum(x, 1, last)
     outgoing = {peer: _without(total, count, last.get(peer)) for peer in tree.gives}
-    theirs = yield from tree.tell_each({peer: (m, torch.tensor(c)) for peer, (m, c) in outgoing.items()}, stream)
+    theirs = yield from tree.exchange_each({peer: (m, torch.tensor(c)) for peer, (m, c) in outgoing.items()}, stream)
     return {peer: Relayed(m.to(x), int(c)) for peer, (m, c) in theirs.items()}
 
 

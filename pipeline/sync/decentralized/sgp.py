@@ -77,7 +77,7 @@ class Sgp(Gossip):
         if near.first:
             self._restart()
         pushed = self._pushed(x)
-        theirs = yield from near.tell((pushed, torch.tensor(self._w, dtype=torch.float64)))
+        theirs = yield from near.exchange((pushed, torch.tensor(self._w, dtype=torch.float64)))
         w = near.own * self._w + sum(a * float(theirs[peer][1]) for peer, a in near.takes.items())
         z = near.weighted(pushed, lambda peer: theirs[peer][0]).div_(w)
         if self._whole:

@@ -6,6 +6,7 @@ import copy
 import gc
 import os
 import weakref
+from functools import partial
 from itertools import count
 from pathlib import Path
 from unittest.mock import Mock
@@ -329,3 +330,28 @@ def test_a_partition_of_whole_levels_keeps_its_cuts(given, counts, monkeypatch):
 def test_a_profile_of_whole_levels_still_balances_the_stages(monkeypatch):
     path = Path(ROOT, "tests/releases/3f12d12/profile/levels.json")
     assert fit_in_threads(levels(), 2, monkeypatch, profile=path) in {(1, 15), (3, 13), (15, 1)}
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        lambda model, loss: heturun.fit(model, (X, Y), loss=loss, argv=[]),
+        lambda model, loss: heturun.cut(model, (X, Y), loss=loss),
+        lambda model, loss: heturun.Pipeline(model, torch.optim.SGD(model.parameters()), loss=loss).batches((X, Y)),
+    ],
+    ids=["fit", "cut", "Pipeline"],
+)
+@pytest.mark.parametrize(
+    ("loss", "expected"),
+    [
+        (nn.CrossEntropyLoss(), r"loss=CrossEntropyLoss takes \(output, target\)"),
+        (F.cross_entropy, r"loss=cross_entropy takes \(output, target\)"),
+        (partial(F.mse_loss, reduction="mean"), r"loss=mse_loss takes \(output, target\)"),
+        (lambda output: output.mean(), "too many positional arguments"),
+        (lambda model, inputs, labels: model(inputs).mean(), "missing a required argument: 'labels'"),
+        ("mse", "loss is a str"),
+    ],
+)
+def test_a_loss_that_does_not_take_the_model_and_the_batch_is_refused(start, loss, expected):
+    with pytest.raises(UserError, match=expected + r".*expected a function \(model, batch\)"):
+        start(Net(), loss)

@@ -260,6 +260,13 @@ def test_environment_keeps_user_paths_and_sets_threads_only_if_given() -> None:
     assert made({"PATH": "/a:/venv/bin"})["PATH"] == "/a:/venv/bin"
 
 
+def test_a_tracker_on_another_host_gets_its_variables_but_not_the_local_service() -> None:
+    trackers = {"WANDB_MODE": "offline", "WANDB_API_KEY": "key", "MLFLOW_TRACKING_URI": "file:runs"}
+    here, cluster = {**trackers, "WANDB_SERVICE": "3-1-unix-/tmp/socket"}, this_machine(workers=1, servers=0)
+    env = common_environment(here, cluster=cluster, given={}, timeout_s=None, own_bin="/venv/bin")
+    assert {name: env[name] for name in here.keys() & env.keys()} == trackers
+
+
 def test_a_workers_threads_are_its_share_of_the_cores_that_it_may_use() -> None:
     assert [share(8, inf, workers) for workers in (1, 2, 3, 8, 20)] == [8, 4, 2, 1, 1]
     assert [share(8, 4.0, 3), share(8, 2.5, 1), share(8, 0.5, 1)] == [1, 2, 1]

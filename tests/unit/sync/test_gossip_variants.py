@@ -173,7 +173,7 @@ def test_periodic_refresh_sends_the_estimates_and_does_not_reset_them() -> None:
         near = [Neighbours(Group(step, (0, 1, 2)), matrix, place, step, step) for place in range(3)]
         x = torch.randn(3, 8, generator=rng)
         known = [x[place] if step == 0 else each.own for place, each in enumerate(copies)]
-        told = {place: each.tell(x[place], near[place]) for place, each in enumerate(copies)}
+        told = {place: each.advance(x[place], near[place]) for place, each in enumerate(copies)}
         for place, each in enumerate(copies):
             each.hear({peer: payload for peer, payload in told.items() if peer != place}, near[place])
     for place, each in enumerate(copies):
