@@ -67,12 +67,14 @@ test-all: export HETURUN_THOROUGH = 1
 test-all: export HETURUN_CHAOS_S ?= 60
 test-all: test
 
+# uv resolves the lowest versions in seconds; pip backtracks through them for a very long time.
 test-floor: export PATH := $(abspath $(FLOOR_VENV))/bin:$(PATH)
 test-floor:
 	@test -x $(FLOOR_VENV)/bin/python3 || $(FLOOR_PYTHON) -m venv $(FLOOR_VENV) || \
 	    { echo "make: $(FLOOR_PYTHON) cannot create a virtual environment; set FLOOR_PYTHON to a Python 3.10" >&2; exit 1; }
 	$(FLOOR_VENV)/bin/python3 tests/floors.py > $(FLOOR_VENV)/floors.txt
-	$(FLOOR_VENV)/bin/python3 -m pip install --disable-pip-version-check --progress-bar off -c $(FLOOR_VENV)/floors.txt -e '.[dev]'
+	$(FLOOR_VENV)/bin/python3 -m pip install --disable-pip-version-check --quiet uv
+	$(FLOOR_VENV)/bin/uv pip install --python $(FLOOR_VENV)/bin/python3 --compile-bytecode -c $(FLOOR_VENV)/floors.txt -e '.[dev]'
 	$(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) -m 'not integration' $(TEST_ARGS)
 	HETURUN_THOROUGH=1 $(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) $(FLOOR_JOBS)
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import sys
+from pathlib import Path
 
 import peft
 import pytest
@@ -10,6 +12,7 @@ import torch
 
 from pipeline.checkpointing import dcp
 from tests.conftest import ROOT, thorough
+from tests.helpers import finetune_script
 from tests.helpers.qlora_script import adapter, plain_training, pretrained, save_base, with_lora
 from tests.integration.test_fit_jobs import heturun
 
@@ -34,3 +37,27 @@ def test_frozen_weights_are_neither_stored_nor_sent_and_the_result_is_whole(tmp_
     assert stored == sent & expected.keys() == adapter(expected).keys()
     assert any(name.startswith("base.") for name in sent), "no replica has copied another"
     assert [rank["scales held"] for rank in ranks] == [7] * 4
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("launcher", "flags", "kills"),
+    [
+        ("-w 4", "--placement 1+3 --batch-size 4", ""),
+        ("-w 2 --replan", "--placement 2x1 --batch-size 8 --snapshot-every 1s", "7"),
+        ("-w 3 --replan", "--placement 1+2 --batch-size 4 --checkpoint saved --checkpoint-every 3", "5 10"),
+    ],
+)
+def test_a_real_fine_tune_equals_a_plain_loop_on_unequal_pipelines_and_across_relaunches(
+    tmp_path, monkeypatch, launcher, flags, kills
+):
+    monkeypatch.chdir(tmp_path)
+    save_base(tie_word_embeddings=True, num_hidden_layers=3)
+    command = [*launcher.split(), sys.executable, finetune_script.__file__, *flags.split()]
+    heturun(*command, KILL_AT=kills)
+    assert len(list(tmp_path.glob("killed-*"))) == len(kills.split())
+    weights, metrics = finetune_script.plain_run()
+    exported = peft.PeftModel.from_pretrained(pretrained("nf4"), "adapter").state_dict()
+    torch.testing.assert_close(adapter(exported), weights, rtol=0, atol=1e-5)
+    found = json.loads(Path("metrics.json").read_text())
+    assert {name: found[name] for name in metrics} == pytest.approx(metrics, abs=1e-4)
