@@ -230,10 +230,8 @@ def _run(
     processing_class: Any,
 ) -> Result:
     hooks, was_frozen = _FitHooks(model, task, world), gc.get_freeze_count() > 0
-    # `Result.export` needs no shared file system, unlike the trainer's export.
-    of_trainer = replace(settings, export=None, init=None if reads_init else settings.init)
     try:
-        train(of_trainer, task, world, hooks=hooks)
+        train(replace(settings, init=None) if reads_init else settings, task, world, hooks=hooks)
     except BaseException:
         hooks.keep_progress()
         raise
@@ -275,6 +273,8 @@ class _FitHooks(RunHooks):
         own: the trained weights of this process.
         all: those of the whole model, in the main process.
     """
+
+    writes_export = True  # `Result.export` needs no shared file system, unlike the trainer's export
 
     def __init__(self, model: nn.Module | LayeredModel, task: Task, world: World) -> None:
         self._blocks = task.model

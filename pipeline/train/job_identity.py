@@ -43,10 +43,10 @@ _OF_LAYOUT = "placement partition microbatches batch_size min_replicas resume"
 _OF_SYNC = "sync preduce adpsgd local_sgd kvstore"  # ways to name the synchroniser
 _OF_HOST = (
     "data vocab bert_config device workers profile no_memory_check no_shared_memory timeout tf32 cudnn_benchmark "
-    "no_encryption require_encryption hetero checkpoint_every snapshot_every grace keep keep_every export name runs "
+    "no_encryption require_encryption hetero checkpoint_every snapshot_every grace keep keep_every name runs "
     "metrics report_to out trace trace_steps disp_batches log_level"
 )
-_GIVEN_OR_NOT = ("checkpoint", "init")  # paths that all hosts must have, or none
+_GIVEN_OR_NOT = ("checkpoint", "init", "export")  # paths that all hosts must have, or none
 _COMPARED_WEIGHTS = 4
 _TRAINING_ARGUMENTS = (
     "num_train_epochs max_steps gradient_accumulation_steps per_device_eval_batch_size learning_rate "

@@ -70,7 +70,7 @@ def train(settings: Settings, task: Task, world: World, *, hooks: RunHooks = NO_
         Preempted: a `SystemExit`; the run has saved to --checkpoint after SIGTERM or SIGUSR1.
     """
     identify_task(settings, partial(with_seeded_samples, task, settings.seed), world)
-    settings, task = prepare_run(settings, task, world)
+    settings, task = prepare_run(replace(settings, export=None) if hooks.writes_export else settings, task, world)
     with logging_rank(world.rank):
         if settings.dry_run:
             if world.rank == 0:

@@ -10,7 +10,12 @@ class RunHooks:
     """Callbacks of `train`, which do nothing unless overridden.
 
     All ranks make the same calls, so they may use collectives.
+
+    Attributes:
+        writes_export: whether the caller writes --export, in place of the trainer.
     """
+
+    writes_export = False
 
     def before_build(self, collectives: Collectives) -> None:
         """Called when the ranks are connected, before the stage is built."""

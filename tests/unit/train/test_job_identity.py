@@ -72,6 +72,7 @@ def test_other_paths_layouts_and_random_weights_are_admitted_and_measured(compar
         (fit(learning_rate=0.5), "--learning-rate is 0.5 in its command, and 0.001 in the job"),
         (fit(batch_size=4), "--batch-size is 4"),
         (fit(preduce=True), "--sync is preduce"),
+        (fit(export="tuned"), "--export is given in its command, and not given in the job"),
         (fit(checkpoint=None), "--checkpoint is not given"),
     ],
 )
