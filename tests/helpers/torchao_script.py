@@ -19,7 +19,7 @@ OPTIONS = {"optimizer": "sgd", "momentum": 0, "learning_rate": 0.1, "epochs": 4,
 
 def quantised(other: bool = False):
     model = llama(initializer_range=0.3) if other else llama()
-    quantize_(model, Int8WeightOnlyConfig())
+    quantize_(model, Int8WeightOnlyConfig(version=2))
     return model
 
 
@@ -44,7 +44,7 @@ def assert_as_plain_loop(*results):
 
 def lora():
     llama().save_pretrained(folder := f"base-{os.getpid()}")
-    config = transformers.TorchAoConfig(Int8WeightOnlyConfig())
+    config = transformers.TorchAoConfig(Int8WeightOnlyConfig(version=2))
     base = transformers.LlamaForCausalLM.from_pretrained(folder, quantization_config=config)
     torch.manual_seed(0)
     return peft.get_peft_model(base, peft.LoraConfig(r=2, target_modules=["q_proj"]))

@@ -254,7 +254,7 @@ def test_torchaos_weights_survive_a_resume_and_both_kinds_of_export():
     torchao_script.assert_as_plain_loop(whole, resumed)
     assert type(resumed.weights["lm_head.weight"]) is type(model.lm_head.weight) is not nn.Parameter
     llama().save_pretrained("base")
-    config = transformers.TorchAoConfig(torchao_script.Int8WeightOnlyConfig())
+    config = transformers.TorchAoConfig(torchao_script.Int8WeightOnlyConfig(version=2))
     model = transformers.AutoModelForCausalLM.from_pretrained("base", quantization_config=config)
     loaded = transformers.AutoModelForCausalLM.from_pretrained(heturun.fit(model, BATCH, **WHOLE_BATCH).export("int8"))
     assert loaded.model.layers[0].mlp.up_proj.weight.qdata.dtype is torch.int8
