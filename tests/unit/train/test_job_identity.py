@@ -102,7 +102,7 @@ def test_initial_weights_are_compared_by_value(compare: Compare, device: str) ->
 
 
 def test_a_trainer_is_compared_by_its_model_samples_and_arguments(compare: Compare) -> None:
-    transformers = pytest.importorskip("transformers")
+    transformers = pytest.importorskip("transformers", minversion="5.27")
 
     def trainer(folder: str = "a", *, first: int = 0, rate: float = 0.1, width: int = 2) -> Callable[[], object]:
         data = [{"input_ids": [at, 1], "x": torch.ones(2), "file": f"/{folder}/{at}"} for at in range(first, first + 4)]
