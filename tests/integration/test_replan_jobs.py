@@ -87,7 +87,8 @@ def test_a_stage_that_turns_slow_gets_fewer_blocks_once(tmp_path: Path, hetero: 
     assert len(job.relaunches()) == relaunches, job.relaunches()
     if relaunches:
         assert "rank 1 " in job.relaunches()[0] and "layout 3x1" in job.relaunches()[0]
-        assert job.numbers(r"blocks per stage \d+,(\d+),", 1)[0] in (3, 4)
+        before, after = (job.numbers(r"blocks per stage \d+,(\d+),", attempt)[0] for attempt in (0, 1))
+        assert after < before  # by how many depends on measured times
         assert job.numbers(BATCH, 1)[0] == job.numbers(BATCH, 0)[-1] + 1
 
 
