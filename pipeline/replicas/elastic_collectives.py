@@ -16,6 +16,7 @@ import secrets
 import threading
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from itertools import zip_longest
@@ -66,6 +67,7 @@ NEWEST = ("spans",)  # lists that keep their end when too long; others are downs
 
 
 FOR_EVER_S = 1e9  # a job may never need a successor; the client's own deadlines bound every wait for one
+THREADS_HEARTBEAT_S = 60.0  # threads are never lost one by one, but all fall silent while one holds the GIL
 
 
 SHORT = 16  # lists are never cut below this length, since rows and pairs are lists too
@@ -220,9 +222,10 @@ class ElasticCollectives:
         world = self.world
         rows = [[world.places[rank].host for rank in world.placement.ranks_of(p)] for p in range(world.num_pipelines)]
         by_stage = tuple(zip_longest(*rows, fillvalue=""))
-        return make_job_rules(
-            self.settings, by_stage, servers=len(world.identity.servers), depths=world.placement.depths
-        )
+        settings = self.settings
+        if world.identity.threads:
+            settings = replace(settings, heartbeat_timeout=max(settings.heartbeat_timeout, THREADS_HEARTBEAT_S))
+        return make_job_rules(settings, by_stage, servers=len(world.identity.servers), depths=world.placement.depths)
 
     def _find_servers(self, key: bytes) -> None:
         found, self._server = find_servers(self.world, key)

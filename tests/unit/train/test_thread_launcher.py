@@ -6,10 +6,12 @@ import threading
 from dataclasses import replace
 
 import pytest
+import torch
 from torch import Tensor
 
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, PeerLost, TooFewReplicas
 from pipeline.train.thread_launcher import root_cause, run_in_threads
+from tests.helpers.tiny_llama import BATCH, llama, plain_training, train_threads
 from tests.helpers.tiny_task import tiny_task
 
 
@@ -74,3 +76,12 @@ def test_min_batch_size_is_probed_once_per_process() -> None:
 
 def _raise(error: BaseException) -> None:
     raise error
+
+
+def test_threads_are_not_declared_lost_for_a_short_silence() -> None:
+    options = {"optimizer": "sgd", "momentum": 0, "learning_rate": 0.1, "lr_schedule": "constant", "epochs": 3}
+    options |= {"batch_size": 4, "local_sgd": True, "local_steps": 1, "heartbeat_timeout": 1e-4}
+    plain = llama()
+    expected = plain_training(plain, torch.optim.SGD(plain.parameters(), 0.1), 3).state_dict()
+    for weights in train_threads(llama(), BATCH, pipelines=2, **options):
+        torch.testing.assert_close({name: weights[name] for name in expected}, dict(expected), rtol=0, atol=1e-5)
