@@ -114,13 +114,13 @@ references: env
 	python3 examples/references/run_references.py $(if $(DATA),--data "$(DATA)") $(REFERENCES)
 
 bench: env
-	python3 bench/transport.py
-	python3 bench/pipeline_throughput.py
-	python3 bench/coordinator.py
-	python3 bench/hetero.py
-	python3 bench/recovery_time.py
+	python3 bench/finetune.py
+	python3 bench/hetero.py --step-ms 120 --steps 40 --rounds 1
+	python3 bench/simulate.py --unequal
+	python3 bench/replan.py
+	python3 bench/recovery_time.py --only kill --only freeze --rounds 5
+	python3 bench/pipeline_throughput.py --rounds 3 --models mlp bert4
 	python3 bench/fault_soak.py
-	python3 bench/trace_accuracy.py
 	python3 bench/gpu.py
 
 env: $(STAMP)
