@@ -1,4 +1,4 @@
-"""Old names of keyword arguments and fields."""
+"""Old names of keyword arguments, fields and methods."""
 
 from __future__ import annotations
 
@@ -32,6 +32,30 @@ def renamed_fields(**current: str) -> Callable[[C], C]:
         type.__setattr__(kind, "__init__", renamed_keywords(**current)(vars(kind)["__init__"]))
         for name, new in current.items():
             type.__setattr__(kind, name, _alias(new))
+        return kind
+
+    return decorate
+
+
+def renamed_methods(**current: str) -> Callable[[C], C]:
+    """Return a class decorator under which each old name can be called and overridden, for the method `current[old]`.
+
+    Every subclass binds both names to its most specific definition, so an override that calls `super()` cannot recurse.
+    """
+
+    def bind(kind: type) -> None:
+        for old, new in current.items():
+            members = next(vars(base) for base in kind.__mro__ if vars(base).keys() & {old, new})
+            for name in {old, new} - members.keys():
+                setattr(kind, name, members[old if name == new else new])
+
+    def decorate(kind: C) -> C:
+        def init_subclass(subclass: type, /, **kwargs: Any) -> None:
+            super(cast(Any, kind), subclass).__init_subclass__(**kwargs)
+            bind(subclass)
+
+        bind(kind)
+        type.__setattr__(kind, "__init_subclass__", classmethod(init_subclass))
         return kind
 
     return decorate

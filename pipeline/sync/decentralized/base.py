@@ -25,6 +25,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.core.peers import Group, Peer
+from pipeline.core.renamed import renamed_methods
 from pipeline.core.stateless_rng import draw
 from pipeline.core.topologies.matrices import Matrix, Trait, is_uniform, traits
 from pipeline.core.topologies.registry import TOPOLOGIES
@@ -45,6 +46,7 @@ TRAIT_DESCRIPTIONS: Mapping[Trait, str] = {
 EXACT = 1e-9
 
 
+@renamed_methods(tell="exchange", tell_each="exchange_each")
 @dataclass(frozen=True)
 class Neighbours:
     """One replica's view of the gossip graph in one step.
@@ -105,8 +107,6 @@ class Neighbours:
             return {}
         theirs = yield from exchange(given, stream, self.group.round, generations=self.group.generations)
         return {peer: payload for peer in takes if (payload := theirs[peer]) is not None}
-
-    tell, tell_each = exchange, exchange_each  # their names in release 1cac1df
 
     def mixed(self, x: Tensor, stream: str = "gossip") -> CommGenerator[Tensor]:
         """Return sum_j w_ij x_j as a new tensor; raises as `exchange`."""

@@ -75,7 +75,7 @@ class Choco(EstimatingGossip):
         if near.first and self._auto_tune:
             operations.append(self._tune_stepsize(x, near))
         theirs, *tuned = yield from run_all(operations)
-        self._copies.hear(theirs, near)
+        self._copies.receive(theirs, near)
         if tuned:
             self._stepsize = tuned[0]
         return (self._copies.heard - self._copies.own).mul_(self._stepsize).add_(x)

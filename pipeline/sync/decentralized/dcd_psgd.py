@@ -35,7 +35,7 @@ class DcdPsgd(EstimatingGossip):
         elif self._whole:  # the estimate equals the weights before the update
             x = x + (self._copies.heard - self._copies.own)
         theirs = yield from near.exchange(self._copies.advance(x, near))
-        self._copies.hear(theirs, near)
+        self._copies.receive(theirs, near)
         return self._copies.own.clone()
 
 

@@ -126,8 +126,8 @@ class Motef(Gossip):
             x = x + self._stepsize * (self._x_estimates.heard - self._x_estimates.own)
         x_payload, v_payload = self._x_estimates.advance(x, near), self._v_estimates.advance(self._v, near)
         theirs = yield from near.exchange((*x_payload, *v_payload))
-        self._x_estimates.hear({peer: payload[: len(x_payload)] for peer, payload in theirs.items()}, near)
-        self._v_estimates.hear({peer: payload[len(x_payload) :] for peer, payload in theirs.items()}, near)
+        self._x_estimates.receive({peer: payload[: len(x_payload)] for peer, payload in theirs.items()}, near)
+        self._v_estimates.receive({peer: payload[len(x_payload) :] for peer, payload in theirs.items()}, near)
         return x
 
 

@@ -16,6 +16,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.core.peers import Peer
+from pipeline.core.renamed import renamed_methods
 from pipeline.core.topologies.topology import Topology
 from pipeline.errors import UserError
 from pipeline.sync.comm_ops import Payload
@@ -30,8 +31,9 @@ FULL_EVERY = 1000  # steps
 OWN, HEARD = "public_copy", "heard_copies"  # y_i and s_i in checkpoints
 
 
+@renamed_methods(tell="advance", hear="receive")
 class NeighbourEstimates:
-    """The estimates of one vector, (n,), on one replica. Call `advance` before every exchange and `hear` after it.
+    """The estimates of one vector, (n,), on one replica. Call `advance` before every exchange and `receive` after it.
 
     Attributes:
         own: y_i.
@@ -73,16 +75,14 @@ class NeighbourEstimates:
             return (self.own,)
         return payload
 
-    tell = advance  # its name in release 1cac1df
-
-    def hear(self, theirs: Mapping[Peer, Payload], near: Neighbours) -> None:
+    def receive(self, theirs: Mapping[Peer, Payload], near: Neighbours) -> None:
         """Add the in-neighbours' payloads of this step to s_i."""
         sent, codec = self._sent, self._codec
         del self._sent  # frees a whole vector
         if near.age % FULL_EVERY == 0:
             self.heard = near.weighted(sent, lambda peer: theirs[peer][0])
             return
-        assert codec is not None, "tell() comes before hear()"
+        assert codec is not None, "advance() comes before receive()"
         self.heard = near.weighted(sent, lambda peer: codec.decode(theirs[peer], sent)).add_(self.heard)
 
 
