@@ -33,6 +33,13 @@ def _no_path(*parts: str) -> None:
     """Stand in for the path at which the metadata was first written, which is not needed."""
 
 
+def _enum_member(kind: object, name: str) -> object:
+    """Stand in for `getattr`, by which early releases of Python 3.11, such as Debian 12's, pickle an enum's member."""
+    if kind is not metadata._MEM_FORMAT_ENCODING:
+        raise pickle.UnpicklingError(f"it reads the attribute {name!r:.60}, which no list of tensors needs")
+    return metadata._MEM_FORMAT_ENCODING[name]
+
+
 _CLASSES = (
     "BytesStorageMetadata", "ChunkStorageMetadata", "Metadata", "MetadataIndex", "StorageMeta", "TensorProperties",
     "TensorStorageMetadata", "_MEM_FORMAT_ENCODING",
@@ -43,6 +50,7 @@ _KNOWN: Mapping[tuple[str, str], Any] = {
     **{("torch", name): found for name, found in vars(torch).items() if isinstance(found, torch.dtype)},
     ("torch", "Size"): torch.Size,
     ("torch.serialization", "_get_layout"): _layout,
+    ("builtins", "getattr"): _enum_member,
     ("pathlib", "PosixPath"): _no_path,
     ("pathlib._local", "PosixPath"): _no_path,
 }

@@ -55,6 +55,7 @@ CRAFTED: dict[str, Callable[[str], Any]] = {
     "in a value": lambda command: metadata.Metadata({"model.w": CallOnUnpickle(os.system, command)}),  # type: ignore[dict-item]
     "eval": lambda command: CallOnUnpickle(eval, f"__import__('os').system({command!r})"),
     "a method of a known class": lambda command: b"\x80\x04\x8c\x07pathlib\x8c\x10PosixPath.unlink\x93.",
+    "an attribute of a known class": lambda command: CallOnUnpickle(getattr, metadata.Metadata, "__init__"),
     "an import": lambda command: b"csubprocess\nPopen\n.",
     "a module of torch": lambda command: CallOnUnpickle(torch.load, command),
 }
@@ -64,6 +65,16 @@ CRAFTED: dict[str, Callable[[str], Any]] = {
 def test_malicious_metadata_is_rejected_without_running_code(tmp_path: Path, crafted: Callable[[str], Any]) -> None:
     assert "which no list of tensors needs" in read_error(tmp_path / "list", crafted(f"touch {tmp_path}/ran"))
     assert not (tmp_path / "ran").exists()
+
+
+def test_metadata_with_enums_by_name_loads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python 3.11.2 pickles them so."""
+    kind = metadata._MEM_FORMAT_ENCODING
+    monkeypatch.setattr(kind, "__reduce_ex__", lambda self, protocol: (getattr, (kind, self.name)))
+    (tmp_path / "list").write_bytes(data := pickle.dumps(make_metadata()))
+    assert b"getattr" in data
+    assert dcp_metadata.read_metadata_file(tmp_path / "list").state_dict_metadata == make_metadata().state_dict_metadata
+    assert "'__init__'" in read_error(tmp_path / "list", CallOnUnpickle(getattr, kind, "__init__"))
 
 
 def test_malformed_metadata_is_rejected(tmp_path: Path) -> None:
