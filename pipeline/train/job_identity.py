@@ -33,7 +33,9 @@ from pipeline.datasets.seeding import TRAIN, seeded_for_sample
 from pipeline.models.origins import checksum
 from pipeline.models.replay.cut import CutModel
 from pipeline.settings import FLAGS, Settings, option
+from pipeline.stage.optim.bound import MEMBER_LISTS
 from pipeline.train.data_check import fingerprint, same_samples, stored_fingerprint, summarise_samples
+from pipeline.train.lr.user_scheduler import describe_schedule
 from pipeline.train.plan import Task
 from pipeline.train.profiling.workload_report import device_report
 
@@ -51,8 +53,11 @@ _COMPARED_WEIGHTS = 4
 _TRAINING_ARGUMENTS = (
     "num_train_epochs max_steps gradient_accumulation_steps per_device_eval_batch_size learning_rate "
     "lr_scheduler_type warmup_steps optim weight_decay adam_beta1 adam_beta2 adam_epsilon label_smoothing_factor "
-    "data_seed dataloader_drop_last eval_strategy eval_steps save_strategy save_steps load_best_model_at_end"
+    "data_seed dataloader_drop_last eval_strategy eval_steps save_strategy save_steps load_best_model_at_end "
+    "lr_scheduler_kwargs optim_args neftune_noise_alpha metric_for_best_model greater_is_better"
 )
+_TRL_OF_HOST = ("chat_template_path", "dataset_num_proc", "model_init_kwargs", "trust_remote_code")
+_KERNELS = ("fused", "foreach", "capturable")  # options of an optimiser that scripts choose by the device
 
 
 def identify_task(settings: Settings, task_of: Callable[[], Task], world: World) -> None:
@@ -64,8 +69,7 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
         data = {name: [(labels := fingerprint(split)).size, [list(labels)]] for name, split in splits.items()}
         training = [list(fingerprint(task.train)), *(stored_fingerprint(task.train) or ())]
         blocks = zip((block.prefix for block in task.model.blocks), task.model.skeletons, strict=True)
-        groups = [] if task.optimizer is None else task.optimizer.optimizer.param_groups
-        own = {"the optimiser's settings": [_numbers_of(group) for group in groups]}
+        own = {} if task.optimizer is None else _own_objects(task.optimizer.optimizer, task.optimizer.scheduler)
         data = {"training": [task.train.size, training], **data}
         return _identity(settings, world, model=_model(blocks) + _init(settings, task), data=data, options=own)
 
@@ -76,7 +80,7 @@ def identify_trainer(settings_of: Callable[[], Settings], trainer: Any, world: W
     """Publish or compare the identity of a transformers Trainer; see `_identify`."""
 
     def identity() -> Identity:
-        arguments = {name: str(getattr(trainer.args, name, None)) for name in _TRAINING_ARGUMENTS.split()}
+        arguments = _training_arguments(trainer.args) | _own_objects(trainer.optimizer, trainer.lr_scheduler)
         named = trainer.eval_dataset if type(trainer.eval_dataset) is dict else {"validation": trainer.eval_dataset}
         data = {name: _data_set(each) for name, each in {"training": trainer.train_dataset, **named}.items()}
         return _identity(settings_of(), world, model=_model([("", trainer.model)]), data=data, options=arguments)
@@ -164,8 +168,29 @@ def _options(settings: Settings, pipelines: int) -> dict[str, Any]:
     )
 
 
-def _numbers_of(group: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in group.items() if isinstance(value, int | float)}
+def _training_arguments(args: Any) -> dict[str, str]:
+    """Return the `TrainingArguments` that all hosts must share, with the fields that a config of TRL adds."""
+
+    def fields_from(package: str) -> set[str]:
+        kinds = [kind for kind in type(args).__mro__ if kind.__module__.startswith(f"{package}.")]
+        return {name for kind in kinds for name in getattr(kind, "__dataclass_fields__", ())}
+
+    added = sorted(fields_from("trl") - fields_from("transformers") - {*_TRL_OF_HOST})
+    return {name: str(getattr(args, name, None)) for name in (*_TRAINING_ARGUMENTS.split(), *added)}
+
+
+def _own_objects(optimizer: torch.optim.Optimizer | None, scheduler: Any) -> dict[str, Any]:
+    """Return the class of a user's optimiser, the numbers of each of its groups, and their schedule."""
+    if optimizer is None:
+        return {}
+    found: dict[str, Any] = {"the optimiser": type(optimizer).__name__}
+    for number, group in enumerate(optimizer.param_groups):
+        for name in sorted(group.keys() - {*MEMBER_LISTS, *_KERNELS}):
+            values = group[name] if isinstance(group[name], list | tuple) else [group[name]]
+            values = [each.item() if isinstance(each, Tensor) and each.numel() == 1 else each for each in values]
+            if all(isinstance(each, int | float) for each in values):
+                found[f"{name} of the optimiser's group {number}"] = ", ".join(f"{each:.9g}" for each in values)
+    return found | {"the scheduler": None if scheduler is None else describe_schedule(scheduler)}
 
 
 def _model(blocks: Iterable[tuple[str, nn.Module]]) -> list[str]:

@@ -158,10 +158,7 @@ class UserLRScheduler(ValuesOnly):
 
     @cached_property
     def _functions(self) -> int | None:
-        """A checksum of the values of a `LambdaLR`'s functions, which its state does not hold; None without any."""
-        functions = [function for each in _nested(self._scheduler) for function in getattr(each, "lr_lambdas", ())]
-        values = [_probe(function, step) for function in functions for step in PROBED_STEPS]
-        return zlib.crc32(" ".join(values).encode()) if functions else None
+        return _checksum_of_functions(self._scheduler)
 
     def values(self) -> dict[str, Any]:
         if self._scheduler is None:
@@ -225,6 +222,25 @@ class UserLRScheduler(ValuesOnly):
 def same_schedule(one: Any, other: Any) -> bool:
     """Return whether two encoded schedulers, or their states, are equal but for their progress and their base rates."""
     return bool(_without_progress(one) == _without_progress(other))
+
+
+def describe_schedule(scheduler: Any) -> str:
+    """Return the classes of a scheduler and a checksum of its arguments, which are known only for torch's own."""
+    parts = _nested(scheduler)
+    arguments = [
+        encode({name: value for name, value in each.state_dict().items() if name not in ("_schedulers", "lr_lambdas")})
+        for each in parts
+        if type(each).__module__ == OneCycleLR.__module__
+    ]
+    text = json.dumps([_without_progress(arguments), _checksum_of_functions(scheduler)], sort_keys=True)
+    return f"{', '.join(type(each).__name__ for each in parts)} (checksum {zlib.crc32(text.encode()):08x})"
+
+
+def _checksum_of_functions(scheduler: Any) -> int | None:
+    """Return a checksum of the values of a `LambdaLR`'s functions, which its state does not hold; None without any."""
+    functions = [function for each in _nested(scheduler) for function in getattr(each, "lr_lambdas", ())]
+    values = [_probe(function, step) for function in functions for step in PROBED_STEPS]
+    return zlib.crc32(" ".join(values).encode()) if functions else None
 
 
 def _without_progress(encoded: Any) -> Any:

@@ -12,6 +12,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 from torch import nn
+from torch.optim.lr_scheduler import LambdaLR, SequentialLR, StepLR
 
 import heturun
 from pipeline.core.extra_arguments import PROBE
@@ -80,6 +81,30 @@ def test_another_model_data_set_or_option_is_named(compare: Compare, newcomer: A
     assert expected in compare(fit(), newcomer)["problem"]
 
 
+def with_own_objects(kind: Any = torch.optim.AdamW, *, warmup: int = 4, gamma: float = 0.5, **options: Any) -> Any:
+    model = Tied()
+    optimizer = kind(model.parameters(), weight_decay=0.1, **options)
+    parts = [LambdaLR(optimizer, lambda step: min(1, step / warmup)), StepLR(optimizer, 2, gamma)]
+    return fit(model, optimizer=optimizer, scheduler=SequentialLR(optimizer, parts, [8]))
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({"kind": torch.optim.Adam}, "the optimiser is Adam in its command, and AdamW in the job"),
+        ({"betas": (0.9, 0.95)}, "betas of the optimiser's group 0 is 0.9, 0.95 in its command, and 0.9, 0.999"),
+        ({"warmup": 5}, "the scheduler is SequentialLR, LambdaLR, StepLR"),
+        ({"gamma": 0.1}, "the scheduler is SequentialLR, LambdaLR, StepLR"),
+    ],
+)
+def test_another_optimiser_or_scheduler_is_named(compare: Compare, change: Any, expected: str) -> None:
+    assert expected in compare(with_own_objects(), with_own_objects(**change))["problem"]
+
+
+def test_the_same_optimiser_with_another_kernel_is_admitted(compare: Compare) -> None:
+    assert compare(with_own_objects(), with_own_objects(fused=True))["problem"] is None
+
+
 def test_all_reduce_that_requires_encryption_admits_no_host_without_a_tunnel(compare: Compare) -> None:
     assert "needs a tunnel" in compare(fit(require_encryption=True), fit(require_encryption=True))["problem"]
     assert "--no-encryption is given" in compare(fit(), fit(no_encryption=True))["problem"]
@@ -113,3 +138,15 @@ def test_a_trainer_is_compared_by_its_model_samples_and_arguments(compare: Compa
     assert "the data differ" in compare(trainer(), trainer(first=1))["problem"]
     assert "the model differs" in compare(trainer(), trainer(width=3))["problem"]
     assert "learning_rate is 0.2" in compare(trainer(), trainer(rate=0.2))["problem"]
+
+
+def test_the_fields_of_a_trl_config_are_compared(compare: Compare) -> None:
+    pytest.importorskip("transformers", minversion="5.27")
+    from trl import DPOConfig
+
+    def trainer(**options: Any) -> Callable[[], object]:
+        arguments = DPOConfig("a", use_cpu=True, bf16=False, report_to=[], **options)
+        return lambda: heturun.Trainer(nn.Linear(2, 2), arguments, train_dataset=[{"x": torch.ones(2)}])
+
+    assert compare(trainer(), trainer(dataset_num_proc=3, dataloader_num_workers=1))["problem"] is None
+    assert "beta is 0.5 in its command, and 0.1 in the job" in compare(trainer(), trainer(beta=0.5))["problem"]
