@@ -5,6 +5,7 @@ $TMPDIR/heturun.UID.JOB.HOSTNAME.1/     JOB is derived from the key; a second se
     job.json     the `StoredJob`
     job.key      the key, for a launcher that continues the job
     snapshots/
+$TMPDIR/heturun.UID.JOB.HOSTNAME.key    the key of an unfinished job whose launcher's host has no snapshot
 """
 
 from __future__ import annotations
@@ -108,9 +109,12 @@ class StateDirectory:
 
     def close(self, *, finished: bool) -> None:
         """Unlock the directory; delete it if the job has finished, or if it holds no snapshot."""
-        if finished or not any(SnapshotStore(self.path / SNAPSHOTS).inventory().values()):
+        if finished or not _has_snapshots(self.path):
             shutil.rmtree(self.path, ignore_errors=True)
         self._lock.close()
+        if finished:
+            with suppress(OSError):  # there is none, as a rule
+                self.path.with_name(f"{_prefix(self._key)}key").unlink()
         for path in stored_jobs(self._key, self.path.parent) if finished else ():  # of services that have left
             with suppress(OSError):  # another service is deleting it too
                 if not is_in_use(path):
@@ -129,6 +133,18 @@ def is_in_use(path: Path) -> bool:
     if lock is not None:
         lock.close()
     return lock is None
+
+
+def lasting_key_file(key: bytes, directory: Path) -> Path:
+    """Return a file with the key that outlives the service of a state directory, which is deleted without snapshots."""
+    if _has_snapshots(directory):
+        return directory / KEY_FILE
+    write_key(path := directory.with_name(f"{_prefix(key)}key"), key)
+    return path
+
+
+def _has_snapshots(directory: Path) -> bool:
+    return any(SnapshotStore(directory / SNAPSHOTS).inventory().values())
 
 
 def _prefix(key: bytes) -> str:

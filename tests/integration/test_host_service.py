@@ -188,3 +188,17 @@ def test_a_second_launcher_adopts_the_hosts_unless_it_has_another_model(site: Si
             second.finished = True
         assert ending(guest) == (0, "heturun: the job has finished")
     assert list((site.root / "tmp").iterdir()) == []
+
+
+def test_the_key_for_continuing_outlives_a_launcher_whose_host_has_no_snapshot(site: Site) -> None:
+    _, plan = planned(["-w", "1", sys.executable, "script.py", "llama", "--placement", "1x1"])
+    with Members(plan, listen=None, key_file=None, identity=None, timeout_s=LIMIT_S, note=print) as members:
+        (line,) = members.how_to_continue()
+        directory = Path(members.alive()[0].directory)
+    wait_until(lambda: not directory.exists())
+    site.key_file = Path(line.rpartition("--key-file ")[2])
+    assert stat.S_IMODE(site.key_file.stat().st_mode) == 0o600
+    with site.members() as members:
+        assert Path(members.alive()[0].directory) == directory, "its name follows from the key"
+        members.finished = True
+    wait_until(lambda: not site.key_file.exists())
