@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from heturun.commands import COMMANDS
 from pipeline.cluster.slurm_env import in_job, step_tasks
+from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.core.config.output import GRACE_VARIABLE
 from pipeline.core.extra_arguments import COLUMNS, NO_ENCRYPTION, REQUIRE_ENCRYPTION, USER_ARGS, arguments_in
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, MAX_TIMEOUT_S, check_limit
@@ -153,7 +154,7 @@ def _print_manifest(options: argparse.Namespace, plan: ProcessPlan) -> None:
 
     check_options(vars(options))
     env = {name: value for name in (USER_ARGS, GRACE_VARIABLE) if (value := plan.env.get(name))}
-    env |= {**plan.cluster.env, **_given_environment(options.env, os.environ)}
+    env |= {**plan.cluster.env, **_common_tunnel(options, plan), **_given_environment(options.env, os.environ)}
     env |= {"HETURUN_TIMEOUT": f"{options.timeout:g}"} if options.timeout else {}
     pods = PodOptions(
         image=options.image,
@@ -361,13 +362,25 @@ def _allocation(options: argparse.Namespace) -> Allocation | None:
 
 def _options_in_allocation(options: argparse.Namespace, plan: ProcessPlan) -> list[str]:
     """Return the options for the heturun of a batch script, which takes its hosts from Slurm."""
-    variables = [*(f"{name}={value}" for name, value in plan.cluster.env.items()), *options.env]
+    of_cluster = {**plan.cluster.env, **_common_tunnel(options, plan)}
+    variables = [*(f"{name}={value}" for name, value in of_cluster.items()), *options.env]
     argv = [word for each in variables if not each.startswith("HETURUN_GRACE=") for word in ("--env", each)]
     argv += ["--servers", str(plan.cluster.servers)] if plan.cluster.servers else []
     for name in ("launcher", "identity", "log_dir", "max_restarts", "min_replicas", "grace", "timeout"):
         if (value := getattr(options, name)) != parser().get_default(name):
             argv += [f"--{name.replace('_', '-')}", f"{value:g}" if isinstance(value, float) else str(value)]
     return argv
+
+
+def _common_tunnel(options: argparse.Namespace, plan: ProcessPlan) -> dict[str, str]:
+    """Return the variable that declares the cluster file's tunnel, if it has one, to a job of --print."""
+    tunnels = {node.tunnel for node in plan.nodes}
+    if len(tunnels) > 1:
+        raise UserError(
+            f"--print {options.print}: the hosts of {options.config} differ in `tunnel`, but the scheduler chooses the "
+            "hosts; give all the same tunnel, or none"
+        )
+    return {TUNNEL_VARIABLE: tunnel} if (tunnel := tunnels.pop()) else {}
 
 
 def _cluster(options: argparse.Namespace, command: Sequence[str], allocation: Allocation | None) -> Cluster:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -136,6 +137,18 @@ def test_the_batch_script_asks_for_the_plans_nodes_and_can_be_requeued(capsys: p
     text = printed(capsys, *TRAIN, "--placement", "2x3")
     assert "--nodes=1\n#SBATCH --ntasks-per-node=6\n#SBATCH --requeue" in text
     assert "--checkpoint checkpoints/slurm-$SLURM_JOB_ID --resume &" in text
+
+
+@pytest.mark.parametrize("kind", ["slurm", "k8s"])
+def test_a_printed_job_keeps_the_tunnel(kind: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file = tmp_path / "hosts.yml"
+    argv = ["-c", str(file), "--print", kind, "true"]
+    file.write_text("nodes: [{host: a, workers: 1, chief: true, tunnel: wg0}, {host: b, workers: 1, tunnel: wg0}]")
+    assert main(argv) == 0
+    assert re.search(r"HETURUN_TUNNEL(=|\W+value\W+)wg0", capsys.readouterr().out)
+    file.write_text(file.read_text().replace("wg0", "wg1", 1))
+    assert main(argv) == 2
+    assert "differ in `tunnel`" in capsys.readouterr().err
 
 
 def test_a_script_that_calls_fit_keeps_its_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
