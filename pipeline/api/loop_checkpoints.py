@@ -85,6 +85,11 @@ class LoopCheckpoints:
         values = dcp.read_values(resume.folder)
         states = values["states"]
         check_same_optimizer(states, self._optimizer, directory=resume.folder)
+        if resume.position.samples and (seed := resume.settings["seed"]) != self._settings.seed:
+            logger.warning(
+                f"warning: pipe.load: {resume.folder} was saved inside an epoch with seed={seed}, this run has "
+                f"{self._settings.seed}, so the rest of that epoch may repeat samples and miss others; give seed={seed}"
+            )
         if scheduler is not None:
             stored = states.get(LOOP_STATE, {})
             if stored.get("class") != type(scheduler).__name__:

@@ -179,6 +179,13 @@ def test_a_loaded_loop_continues_bit_for_bit_with_dropout(stop):
     second.pipe.save("saved")
 
 
+@pytest.mark.parametrize(("stop", "seed", "warns"), [(4, 2, True), (4, 1, False), (10, 2, False)])
+def test_another_seed_inside_an_epoch_gets_a_warning(stop, seed, warns, capsys):
+    Loop(max_steps=stop, seed=1).train().pipe.save("saved")
+    Loop(seed=seed).pipe.load("saved")
+    assert ("give seed=1" in "".join(capsys.readouterr())) == warns
+
+
 def test_a_rate_that_is_set_after_a_load_holds():
     Loop().train().pipe.save("saved")
     loop = Loop()
