@@ -246,7 +246,7 @@ class AveragingConfig(ReplicaConfig):
         super().__post_init__()
         for name in ("outer_momentum", "outer_learning_rate"):
             if self.outer == "none" and getattr(self, name) is not None:
-                raise UserError(f"{option(name)} needs --outer slowmo or --outer diloco")
+                raise UserError(f"{option(name)} needs an outer optimiser; give --outer, such as --outer diloco")
         steps = resolve_local_steps("local_sgd", self.local_steps)
         if self.host_steps is not None and steps % self.host_steps:
             raise UserError(
@@ -334,8 +334,8 @@ class CompressionConfig(ReplicaConfig):
 
     compressor: str | None = flag(
         None,
-        f"compressor for gradients or weight differences: {NAMES} (default: sign; powersgd, dgc and ecd_psgd have "
-        "their own; --outer diloco: none)",
+        f"compressor for gradients or weight differences: {NAMES} (default: sign; powersgd, dgc, ecd_psgd and "
+        "--outer sparseloco have their own; parameter servers and --outer diloco: none)",
         group="compression",
         alias="comm_op",
         choices=COMPRESSORS,
