@@ -154,7 +154,7 @@ def _print_manifest(options: argparse.Namespace, plan: ProcessPlan) -> None:
 
     check_options(vars(options))
     env = {name: value for name in (USER_ARGS, GRACE_VARIABLE) if (value := plan.env.get(name))}
-    env |= {**plan.cluster.env, **_common_tunnel(options, plan), **_given_environment(options.env, os.environ)}
+    env |= {**_cluster_variables(options, plan), **_given_environment(options.env, os.environ)}
     env |= {"HETURUN_TIMEOUT": f"{options.timeout:g}"} if options.timeout else {}
     pods = PodOptions(
         image=options.image,
@@ -362,8 +362,7 @@ def _allocation(options: argparse.Namespace) -> Allocation | None:
 
 def _options_in_allocation(options: argparse.Namespace, plan: ProcessPlan) -> list[str]:
     """Return the options for the heturun of a batch script, which takes its hosts from Slurm."""
-    of_cluster = {**plan.cluster.env, **_common_tunnel(options, plan)}
-    variables = [*(f"{name}={value}" for name, value in of_cluster.items()), *options.env]
+    variables = [*(f"{name}={value}" for name, value in _cluster_variables(options, plan).items()), *options.env]
     argv = [word for each in variables if not each.startswith("HETURUN_GRACE=") for word in ("--env", each)]
     argv += ["--servers", str(plan.cluster.servers)] if plan.cluster.servers else []
     for name in ("launcher", "identity", "log_dir", "max_restarts", "min_replicas", "grace", "timeout"):
@@ -372,15 +371,16 @@ def _options_in_allocation(options: argparse.Namespace, plan: ProcessPlan) -> li
     return argv
 
 
-def _common_tunnel(options: argparse.Namespace, plan: ProcessPlan) -> dict[str, str]:
-    """Return the variable that declares the cluster file's tunnel, if it has one, to a job of --print."""
+def _cluster_variables(options: argparse.Namespace, plan: ProcessPlan) -> dict[str, str]:
+    """Return the cluster file's `env` and its tunnel as variables, for a batch script or a manifest."""
     tunnels = {node.tunnel for node in plan.nodes}
     if len(tunnels) > 1:
         raise UserError(
             f"--print {options.print}: the hosts of {options.config} differ in `tunnel`, but the scheduler chooses the "
             "hosts; give all the same tunnel, or none"
         )
-    return {TUNNEL_VARIABLE: tunnel} if (tunnel := tunnels.pop()) else {}
+    (tunnel,) = tunnels
+    return dict(plan.cluster.env) | ({TUNNEL_VARIABLE: tunnel} if tunnel else {})
 
 
 def _cluster(options: argparse.Namespace, command: Sequence[str], allocation: Allocation | None) -> Cluster:

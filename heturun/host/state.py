@@ -113,8 +113,8 @@ class StateDirectory:
             shutil.rmtree(self.path, ignore_errors=True)
         self._lock.close()
         if finished:
-            with suppress(OSError):  # there is none, as a rule
-                self.path.with_name(f"{_prefix(self._key)}key").unlink()
+            with suppress(OSError):  # only `preserve_key` writes this file
+                _key_file_beside(self.path, self._key).unlink()
         for path in stored_jobs(self._key, self.path.parent) if finished else ():  # of services that have left
             with suppress(OSError):  # another service is deleting it too
                 if not is_in_use(path):
@@ -135,12 +135,19 @@ def is_in_use(path: Path) -> bool:
     return lock is None
 
 
-def lasting_key_file(key: bytes, directory: Path) -> Path:
-    """Return a file with the key that outlives the service of a state directory, which is deleted without snapshots."""
+def preserve_key(key: bytes, directory: Path) -> Path:
+    """Return a key file that remains after the job has stopped.
+
+    A state directory without snapshots is deleted, so the key is then written beside it.
+    """
     if _has_snapshots(directory):
         return directory / KEY_FILE
-    write_key(path := directory.with_name(f"{_prefix(key)}key"), key)
+    write_key(path := _key_file_beside(directory, key), key)
     return path
+
+
+def _key_file_beside(directory: Path, key: bytes) -> Path:
+    return directory.with_name(f"{_prefix(key)}key")
 
 
 def _has_snapshots(directory: Path) -> bool:

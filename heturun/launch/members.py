@@ -231,7 +231,7 @@ class Members:
         """Return a line for the user of a job that ends early, and whose hosts keep snapshots."""
         if self.finished or self.superseded or (own := self._members.get(self._own.host)) is None:
             return []
-        key_file = self._key_file or state.lasting_key_file(self._key, Path(own.directory))
+        key_file = self._key_file or state.preserve_key(self._key, Path(own.directory))
         again = f"run the job again with --listen {self._port} --key-file {key_file}"
         return [f"heturun: the hosts keep their snapshots, as in {own.directory}; to continue, {again}"]
 

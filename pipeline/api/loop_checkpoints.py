@@ -24,7 +24,7 @@ from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.bound import MEMBER_LISTS
 from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train.data_check import StoredFingerprint, check_resumed_data, stored_fingerprint
-from pipeline.train.lr.user_scheduler import same_schedule
+from pipeline.train.lr.user_scheduler import is_torch_scheduler, same_schedule
 from pipeline.train.plan import Split
 from pipeline.train.stepped import LOOP_STATE, SteppedTrainer
 from pipeline.train.user_optimizer import UserOptimizerState, check_same_optimizer
@@ -124,7 +124,7 @@ class LoopCheckpoints:
 
 def _is_resized(scheduler: LRScheduler, stored: Any) -> bool:
     """Return whether a scheduler differs from an encoded state; only of torch's own is it known what is progress."""
-    known = type(scheduler).__module__ == LRScheduler.__module__ and not isinstance(scheduler, ReduceLROnPlateau)
+    known = is_torch_scheduler(scheduler) and not isinstance(scheduler, ReduceLROnPlateau)
     return known and not same_schedule(stored, encode(scheduler.state_dict()))
 
 

@@ -56,7 +56,7 @@ _TRAINING_ARGUMENTS = (
     "data_seed dataloader_drop_last eval_strategy eval_steps save_strategy save_steps load_best_model_at_end "
     "lr_scheduler_kwargs optim_args neftune_noise_alpha metric_for_best_model greater_is_better"
 )
-_TRL_OF_HOST = ("chat_template_path", "dataset_num_proc", "model_init_kwargs", "trust_remote_code")
+_TRL_IGNORED = ("chat_template_path", "dataset_num_proc", "model_init_kwargs", "trust_remote_code")
 _KERNELS = ("fused", "foreach", "capturable")  # options of an optimiser that scripts choose by the device
 
 
@@ -69,7 +69,7 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
         data = {name: [(labels := fingerprint(split)).size, [list(labels)]] for name, split in splits.items()}
         training = [list(fingerprint(task.train)), *(stored_fingerprint(task.train) or ())]
         blocks = zip((block.prefix for block in task.model.blocks), task.model.skeletons, strict=True)
-        own = {} if task.optimizer is None else _own_objects(task.optimizer.optimizer, task.optimizer.scheduler)
+        own = {} if task.optimizer is None else _optimizer_options(task.optimizer.optimizer, task.optimizer.scheduler)
         data = {"training": [task.train.size, training], **data}
         return _identity(settings, world, model=_model(blocks) + _init(settings, task), data=data, options=own)
 
@@ -80,7 +80,7 @@ def identify_trainer(settings_of: Callable[[], Settings], trainer: Any, world: W
     """Publish or compare the identity of a transformers Trainer; see `_identify`."""
 
     def identity() -> Identity:
-        arguments = _training_arguments(trainer.args) | _own_objects(trainer.optimizer, trainer.lr_scheduler)
+        arguments = _training_arguments(trainer.args) | _optimizer_options(trainer.optimizer, trainer.lr_scheduler)
         named = trainer.eval_dataset if type(trainer.eval_dataset) is dict else {"validation": trainer.eval_dataset}
         data = {name: _data_set(each) for name, each in {"training": trainer.train_dataset, **named}.items()}
         return _identity(settings_of(), world, model=_model([("", trainer.model)]), data=data, options=arguments)
@@ -175,11 +175,11 @@ def _training_arguments(args: Any) -> dict[str, str]:
         kinds = [kind for kind in type(args).__mro__ if kind.__module__.startswith(f"{package}.")]
         return {name for kind in kinds for name in getattr(kind, "__dataclass_fields__", ())}
 
-    added = sorted(fields_from("trl") - fields_from("transformers") - {*_TRL_OF_HOST})
+    added = sorted(fields_from("trl") - fields_from("transformers") - {*_TRL_IGNORED})
     return {name: str(getattr(args, name, None)) for name in (*_TRAINING_ARGUMENTS.split(), *added)}
 
 
-def _own_objects(optimizer: torch.optim.Optimizer | None, scheduler: Any) -> dict[str, Any]:
+def _optimizer_options(optimizer: torch.optim.Optimizer | None, scheduler: Any) -> dict[str, Any]:
     """Return the class of a user's optimiser, the numbers of each of its groups, and their schedule."""
     if optimizer is None:
         return {}

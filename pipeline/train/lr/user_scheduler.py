@@ -224,13 +224,18 @@ def same_schedule(one: Any, other: Any) -> bool:
     return bool(_without_progress(one) == _without_progress(other))
 
 
+def is_torch_scheduler(scheduler: Any) -> bool:
+    """Return whether a scheduler's class is one of torch's own, whose state has known fields."""
+    return type(scheduler).__module__ == "torch.optim.lr_scheduler"
+
+
 def describe_schedule(scheduler: Any) -> str:
     """Return the classes of a scheduler and a checksum of its arguments, which are known only for torch's own."""
     parts = _nested(scheduler)
     arguments = [
         encode({name: value for name, value in each.state_dict().items() if name not in ("_schedulers", "lr_lambdas")})
         for each in parts
-        if type(each).__module__ == OneCycleLR.__module__
+        if is_torch_scheduler(each)
     ]
     text = json.dumps([_without_progress(arguments), _checksum_of_functions(scheduler)], sort_keys=True)
     return f"{', '.join(type(each).__name__ for each in parts)} (checksum {zlib.crc32(text.encode()):08x})"

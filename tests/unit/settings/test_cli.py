@@ -128,7 +128,10 @@ def test_misspelt_switch_is_rejected_with_a_suggestion(capsys: pytest.CaptureFix
         ("--overlap-sync", "--overlap-sync needs --preduce"),
         ("--local-steps 8", "--local-steps needs --local-sgd"),
         ("--min-replicas 2", "--min-replicas needs --preduce or --adpsgd or --local-sgd"),
-        ("--local-sgd --outer-momentum 0.5", "--outer-momentum needs an outer optimiser; give --outer"),
+        (
+            "--local-sgd --outer-momentum 0.5",
+            "--outer-momentum needs an outer optimiser; give --outer, such as --outer diloco",
+        ),
         ("--local-sgd --outer slowmo --outer-momentum -1", "--outer-momentum -1.0: expected 0 or more"),
         ("--local-sgd --local-steps 4 --host-steps 3", "give a divisor"),
         ("--preduce --max-group 1", "--max-group 1: expected 2 or more"),
