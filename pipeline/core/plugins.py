@@ -9,6 +9,7 @@ kind.
 from __future__ import annotations
 
 import ast
+import gc
 import inspect
 import re
 import runpy
@@ -25,6 +26,7 @@ from pipeline.errors import UserError
 T = TypeVar("T")
 PLUGIN_SYNTAX = "FILE.py:NAME"
 _RUN_LOCK = threading.RLock()  # running a file changes sys.path, and workers may be threads
+_PARSE_LOCK = threading.Lock()
 
 
 def is_plugin(given: str) -> bool:
@@ -144,7 +146,21 @@ def _parameters(function: Any) -> list[inspect.Parameter]:
     return list(inspect.signature(function).parameters.values())
 
 
-_PARSING = threading.Lock()  # Python 3.11's ast.parse fails at times if two threads are in it
+def parse_file(path: Path) -> ast.Module:
+    """Return the syntax tree of a Python file, whatever other threads parse meanwhile.
+
+    Python 3.11 raises SystemError if a second `ast.parse`, as for a traceback, starts during the first. Only a garbage
+    collection lets other code run in there, so none may happen.
+    """
+    source = path.read_bytes()
+    with _PARSE_LOCK:
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            return ast.parse(source)
+        finally:
+            if was_enabled:
+                gc.enable()
 
 
 def read_constant(given: str, attribute: str, otherwise: T, *, directories: Sequence[Path]) -> T:
@@ -158,8 +174,7 @@ def read_constant(given: str, attribute: str, otherwise: T, *, directories: Sequ
     file, _, name = given.rpartition(":")
     path = search(file, directories)
     try:
-        with _PARSING:
-            body = [] if path is None else ast.parse(path.read_bytes()).body
+        body = [] if path is None else parse_file(path).body
     except (OSError, SyntaxError, ValueError):  # reported when the file is run
         return otherwise
     for node in body:

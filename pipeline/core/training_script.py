@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from pipeline.core.config.base import FIT
 from pipeline.core.options.flags import option
+from pipeline.core.plugins import parse_file
 from pipeline.errors import UserError
 
 TASK_OF_PARSER = {"parse_resnet": "resnet", "parse_bert": "bert"}
@@ -225,6 +226,6 @@ def _parse(path: Path) -> ast.Module | None:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # Python reports them when the script runs
-            return ast.parse(path.read_bytes())
+            return parse_file(path)
     except (OSError, SyntaxError, ValueError, RecursionError, MemoryError):
         return None
