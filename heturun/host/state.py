@@ -109,7 +109,7 @@ class StateDirectory:
 
     def close(self, *, finished: bool) -> None:
         """Unlock the directory; delete it if the job has finished, or if it holds no snapshot."""
-        if finished or not _has_snapshots(self.path):
+        if finished or not has_snapshots(self.path):
             shutil.rmtree(self.path, ignore_errors=True)
         self._lock.close()
         if finished:
@@ -140,7 +140,7 @@ def preserve_key(key: bytes, directory: Path) -> Path:
 
     A state directory without snapshots is deleted, so the key is then written beside it.
     """
-    if _has_snapshots(directory):
+    if has_snapshots(directory):
         return directory / KEY_FILE
     write_key(path := _key_file_beside(directory, key), key)
     return path
@@ -150,7 +150,8 @@ def _key_file_beside(directory: Path, key: bytes) -> Path:
     return directory.with_name(f"{_prefix(key)}key")
 
 
-def _has_snapshots(directory: Path) -> bool:
+def has_snapshots(directory: Path) -> bool:
+    """Return whether a state directory holds a part of any snapshot."""
     return any(SnapshotStore(directory / SNAPSHOTS).inventory().values())
 
 

@@ -233,7 +233,8 @@ class Members:
             return []
         key_file = self._key_file or state.preserve_key(self._key, Path(own.directory))
         again = f"run the job again with --listen {self._port} --key-file {key_file}"
-        return [f"heturun: the hosts keep their snapshots, as in {own.directory}; to continue, {again}"]
+        example = f", as in {own.directory}" if state.has_snapshots(Path(own.directory)) else ""
+        return [f"heturun: the hosts keep their snapshots{example}; to continue, {again}"]
 
     # --- the list
 

@@ -196,6 +196,7 @@ def test_the_key_for_continuing_outlives_a_launcher_whose_host_has_no_snapshot(s
         (line,) = members.how_to_continue()
         directory = Path(members.alive()[0].directory)
     wait_until(lambda: not directory.exists())
+    assert f"{directory};" not in line
     site.key_file = Path(line.rpartition("--key-file ")[2])
     assert stat.S_IMODE(site.key_file.stat().st_mode) == 0o600
     with site.members() as members:
