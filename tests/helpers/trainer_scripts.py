@@ -83,7 +83,7 @@ class Run:
             "per_device_eval_batch_size": 5,
             "learning_rate": self._base.learning_rate,
             "seed": self._base.seed,
-            "adam_epsilon": 1e-5,  # else rounding errors of gradients that are 0, as of a key's bias, become steps
+            "adam_epsilon": 1e-4,  # else rounding errors of gradients that are 0, as of a key's bias, become steps
             "logging_steps": 1,
             "save_strategy": "no",
             "disable_tqdm": True,
