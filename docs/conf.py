@@ -12,6 +12,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
 from pipeline.core.version import VERSION  # noqa: E402
+from pipeline.sync.old_names import NEW_NAME  # noqa: E402
 
 project, release = "heturun", VERSION
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
@@ -22,12 +23,15 @@ default_role = "literal"  # docstrings mark code with single backticks
 highlight_language = "none"
 suppress_warnings = ["misc.highlighting_failure"]
 autodoc_typehints = "none"
+autodoc_default_options = {"exclude-members": ", ".join(NEW_NAME)}  # aliases for earlier releases
 autodoc_inherit_docstrings = False
 autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
 napoleon_use_ivar, napoleon_use_param = True, False
 smartquotes = False  # they would turn the two hyphens of an option into a dash
 html_theme, html_title, html_show_copyright, html_copy_source = "furo", f"heturun {VERSION}", False, False
+html_static_path, html_css_files = ["site.css"], ["site.css"]
+toc_object_entries_show_parents = "hide"
 
 
 def navigation() -> str:

@@ -83,6 +83,7 @@ def fit(
     own stage, and the others are on the meta device; `Result.export` writes all of them.
 
     Args:
+        model: an `nn.Module`, the result of `cut`, or a hand-written `LayeredModel`.
         data, val, test: map-style or iterable data sets of dicts or tuples, or DataLoaders, to train on, to validate
             on, and to predict with the final weights. `val` may be a dict of named sets; `test` needs no labels.
         compute_metrics: `EvalPrediction` of a whole data set -> {name: number}.
@@ -95,7 +96,7 @@ def fit(
         collate: list of samples -> batch.
         sampler: the indices of an epoch, for all pipelines together; it is iterated once per epoch.
         processing_class: the tokenizer or processor for exports and checkpoints; by default that of `collate`.
-        optimizer: a torch optimiser on the model's parameters, or a value of --optimizer; by default AdamW.
+        optimizer: a torch optimiser on the model's parameters, or a value of `--optimizer`; by default AdamW.
         scheduler: a torch scheduler of that optimiser.
         init: the weights to start from: safetensors, a `save_pretrained` directory or a name on the Hugging Face Hub.
         example: a small batch to trace the model on, in place of the first two samples.
@@ -105,7 +106,7 @@ def fit(
 
     Raises:
         UserError: the options, the model and the data do not fit together, or do not fit the launched processes.
-        SystemExit: with status 0 after the flags --help, --dry-run or --measure, so that the script goes no further;
+        SystemExit: with status 0 after `--help`, `--dry-run` or `--measure`, so that the script goes no further;
             also on a rank without the trained weights, because an elastic job has finished while it was lost.
     """
     report_uncaught_errors()

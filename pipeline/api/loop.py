@@ -136,7 +136,10 @@ class Pipeline:
 
     Attributes:
         settings: all options.
-        rank, stage, pipeline, num_pipelines: where this process is in the job.
+        rank: this process's number in the job.
+        stage: its position in its pipeline.
+        pipeline: the number of that pipeline.
+        num_pipelines: how many pipelines the job has.
         metrics: the loss and the loss function's further values, of the last `step` or `evaluate`. With
             `compute_metrics` or named data sets, `evaluate` adds all its values under their `eval_` names.
 
@@ -353,7 +356,7 @@ class Pipeline:
 
     @property
     def progress(self) -> float:
-        """How much of the run the job has done, from 0 to 1: of `epochs` or `max_steps`, else of the current pass.
+        """How much of the run the job has done, from 0 to 1; without `epochs` or `max_steps`, of the current pass.
 
         It follows the position in the data, so fast and slow pipelines agree on it.
 
@@ -374,7 +377,7 @@ class Pipeline:
 
     @property
     def is_main(self) -> bool:
-        """Whether this is the one process that should print: the lowest live rank on the chief's host."""
+        """Whether this is the one process that should print, the lowest live rank on the chief's host."""
         world, chief = self._world, chief_host(self._world)
         live = range(world.num_pipelines) if self._started is None else self._rank.trainer.replicas.participants().live
         ranks = (rank for pipeline in live for rank in world.placement.ranks_of(pipeline))

@@ -35,7 +35,9 @@ class Result:
         metrics: those of the last validation, or of the best one if its weights were loaded, under their `eval_` names;
             and those of `test`, if it has labels, under their `test_` names.
         predictions: the model's outputs for `test`, as in `EvalPrediction`.
-        best_metric, best_global_step, best_model_checkpoint: of the best validation; the checkpoint if it was kept.
+        best_metric: the value of `metric_for_best_model` in the best validation.
+        best_global_step: the step of that validation.
+        best_model_checkpoint: its checkpoint, if that was kept.
         settings: all options of the run.
     """
 
@@ -74,7 +76,7 @@ class Result:
 
     @property
     def is_main(self) -> bool:
-        """Whether this is the one process that has all weights: the lowest live rank on the chief's host."""
+        """Whether this is the one process that has all weights, the lowest live rank on the chief's host."""
         return self._weights is not None
 
     @property
