@@ -3,7 +3,7 @@
 # make train        train a small ResNet on handwritten digits: 2 stages x 2 pipelines on this machine
 # make test-unit    run the tests that start no Python process
 # make test         run those and the integration tests
-# make test-all     also run the long tests, such as a minute of random faults under each synchroniser
+# make test-all     also run the long tests, such as 20 s (HETURUN_CHAOS_S) of random faults under each synchroniser
 # make test-floor   install the lowest declared version of every dependency on the lowest Python, in .venv-floor; run the
 #                   unit tests and a job of each kind there
 # make test-gpu     compare training jobs on this machine's GPUs with its CPUs, then run bench/gpu.py; writes
@@ -64,7 +64,7 @@ test: bytecode host
 	python3 -m pytest -n $(or $(TESTS_AT_ONCE),3) --dist loadgroup $(FORK_SERVER) $(TEST_ARGS)
 
 test-all: export HETURUN_THOROUGH = 1
-test-all: export HETURUN_CHAOS_S ?= 60
+test-all: export HETURUN_CHAOS_S ?= 20
 test-all: test
 
 # uv resolves the lowest versions in seconds; pip backtracks through them for a very long time.

@@ -31,4 +31,5 @@ jobs:
         if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
         run: |
           sudo .ci/install-slurm
-          sudo env PIP_CONSTRAINT="$PWD/.ci/constraints.txt" HETURUN_REQUIRE_SIMULATED_GPU=1 make test-all docs
+          sudo env PIP_CONSTRAINT="$PWD/.ci/constraints.txt" HETURUN_REQUIRE_SIMULATED_GPU=1 HETURUN_CHAOS_S=60 \
+              make test-all docs

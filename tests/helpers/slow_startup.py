@@ -16,6 +16,7 @@ import heturun
 from pipeline.api import fit, loop_rank
 from pipeline.core.startup import report_progress, startup_phase
 from pipeline.train import partitioning, worker
+from tests.helpers.tiny_task import without_plots
 
 TIMEOUT_S = 3
 STEPS = {  # name -> the rank that is slow in it, and the functions before which it is
@@ -68,4 +69,5 @@ def main(how: str, steps: list[str], flags: list[str]) -> None:
 
 if __name__ == "__main__":
     split = sys.argv.index("--")
-    main(sys.argv[1], sys.argv[2:split], sys.argv[split + 1 :])
+    with without_plots():  # on a busy machine, drawing them takes longer than the timeout
+        main(sys.argv[1], sys.argv[2:split], sys.argv[split + 1 :])

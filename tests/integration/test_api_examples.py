@@ -20,7 +20,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from tests.conftest import ROOT, thorough
 from tests.helpers import heturun_jobs
 
-pytestmark = pytest.mark.forkable
+pytestmark = pytest.mark.forkable(transformers=True)
 
 EXAMPLES = (
     "finetune_gpt2",

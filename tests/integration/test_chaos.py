@@ -1,6 +1,6 @@
 """Seeded chaos tests: under each synchroniser, workers are killed and frozen at random and the job must succeed.
 
-HETURUN_CHAOS_S is the training time of each job on an idle machine (default 4; use 60 for a thorough run), and
+HETURUN_CHAOS_S is the training time of each job on an idle machine (default 4; `make test-all` sets 20), and
 HETURUN_CHAOS_SEED seeds the faults (default 0). Partial reduce runs with two stages. The other synchronisers run with
 one stage and are marked `thorough`.
 """

@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 import psutil
+import pytest
 import torch
 from safetensors.torch import load_file
 
@@ -20,6 +21,7 @@ from pipeline.checkpointing.directory import checkpoints
 from tests.conftest import thorough
 from tests.helpers.faulty_jobs import FaultyJob, check_final_average, check_state_transfers, tiny_job
 
+pytestmark = pytest.mark.forkable
 LONG_S = 120.0  # an epoch so long that only a fault ends it
 TIMEOUT_S = 90.0  # generous, for a busy machine
 

@@ -15,9 +15,11 @@ from safetensors.torch import load_file
 
 from tests.conftest import ROOT, thorough
 from tests.helpers.fit_script import Tied, plain_training
+from tests.helpers.forking.plugin import python_path
 from tests.helpers.short_batch_script import batches, plain_loop
 from tests.unit.cluster.test_world import free_port
 
+pytestmark = pytest.mark.forkable
 SCRIPT = (sys.executable, str(ROOT / "tests/helpers/fit_script.py"))
 TWO_BY_TWO = ("--placement", "2x2", "--partition", "2,2")
 
@@ -28,7 +30,7 @@ def in_empty_directory(tmp_path, monkeypatch):
 
 
 def heturun(*arguments, status=0, **variables):
-    env = {**os.environ, "PYTHONPATH": str(ROOT), **variables}
+    env = {**os.environ, "PYTHONPATH": python_path(), **variables}
     done = subprocess.run(
         [sys.executable, "-m", "heturun", *arguments], env=env, capture_output=True, text=True, timeout=240
     )
@@ -46,6 +48,7 @@ def assert_export_equals_plain_training():
     torch.testing.assert_close(load_file("tuned.safetensors"), dict(plain_training(model, 3)), atol=1e-5, rtol=0)
 
 
+@pytest.mark.forkable(enabled=False)  # the ranks start and exit as real processes
 def test_unseeded_ranks_train_rank_zeros_model_and_keep_only_their_stage():
     printed = heturun("-w", "4", *SCRIPT, *TWO_BY_TWO, FIT_CASE="only main")
     assert_export_equals_plain_training()

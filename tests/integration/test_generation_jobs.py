@@ -10,7 +10,7 @@ import pytest
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import heturun
 
-pytestmark = pytest.mark.forkable
+pytestmark = pytest.mark.forkable(transformers=True)
 
 SCRIPT = str(Path(__file__).parents[1] / "helpers" / "generating_script.py")
 

@@ -11,8 +11,10 @@ import pytest
 import torch
 
 from tests.conftest import ROOT, thorough
+from tests.helpers.forking.plugin import python_path
 from tests.helpers.habits import HABITS, REFUSED_IN_STAGES, outcome, plain_loop, script_of
 
+pytestmark = pytest.mark.forkable
 WITHOUT_A_LOOP = [name for name in HABITS if script_of(name).between is None]
 STATELESS = ["patched_forwards", "parameter_kept_in_a_closure", "gradient_hooks", "hooks_on_a_tied_weight"]
 STATELESS += ["features_in_a_list", "hook_on_an_activation"]
@@ -23,7 +25,7 @@ def run(directory, api, names, layout, *flags, launcher="local"):
     command = ["-w", workers, "--launcher", launcher, sys.executable, str(ROOT / "tests/helpers/habits.py")]
     done = subprocess.run(
         [sys.executable, "-m", "heturun", *command, str(directory), api, *names, "--", *flags],
-        env={**os.environ, "PYTHONPATH": str(ROOT), "HETURUN_ARGS": f"--placement {layout}"},
+        env={**os.environ, "PYTHONPATH": python_path(), "HETURUN_ARGS": f"--placement {layout}"},
         cwd=directory, capture_output=True, text=True, timeout=280,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr

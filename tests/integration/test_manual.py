@@ -17,7 +17,7 @@ from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.netns import two_hosts
 
-pytestmark = [thorough, pytest.mark.timeout(1800)]
+pytestmark = [thorough, pytest.mark.timeout(1800), pytest.mark.forkable(transformers=True)]
 
 # What the README leaves to the reader. The model's name is also a valid path, so nothing is downloaded.
 README_PRELUDE = """

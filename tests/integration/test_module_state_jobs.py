@@ -12,6 +12,8 @@ from tests.helpers.stateful_script import assert_same_state, plain_training
 from tests.integration.test_fit_jobs import heturun
 from tests.unit.api.test_module_state import exported
 
+pytestmark = pytest.mark.forkable
+
 
 @pytest.fixture(autouse=True)
 def in_empty_directory(tmp_path, monkeypatch):

@@ -16,7 +16,7 @@ from tests.helpers import finetune_script
 from tests.helpers.qlora_script import adapter, plain_training, pretrained, save_base, with_lora
 from tests.integration.test_fit_jobs import heturun
 
-pytestmark = [pytest.mark.forkable, thorough]
+pytestmark = [pytest.mark.forkable(transformers=True), thorough]
 SCRIPT = (sys.executable, str(ROOT / "tests/helpers/qlora_script.py"))
 
 

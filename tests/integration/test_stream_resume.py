@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import sys
 
+import pytest
+
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import heturun
 
+pytestmark = pytest.mark.forkable
 SCRIPT = """
 import os, time, torch, heturun
 from tests.helpers.tiny_task import without_plots

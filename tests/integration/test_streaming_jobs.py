@@ -11,13 +11,13 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.conftest import ROOT, thorough
+from tests.conftest import thorough
 from tests.helpers import streaming_script
 from tests.helpers.heturun_jobs import heturun
 from tests.helpers.streaming_loop import int8, top_k
 from tests.helpers.streaming_script import make_model, plain_training, rows
 
-pytestmark = pytest.mark.forkable
+pytestmark = pytest.mark.forkable(transformers=True)
 
 STREAMING = "--local-sgd --outer diloco --local-steps 8 --fragments 4 --overlap-steps 3 --compressor int8"
 SPARSE = "--local-sgd --outer sparseloco --compressor top-k:0.2 --fragments 2 --overlap-steps 1"
@@ -40,7 +40,7 @@ trainer.save_model()
 def launch(folder, workers, flags, *, samples, script=streaming_script.__file__, **variables):
     command = ("-w", str(workers), "--launcher", "local", sys.executable, script, *flags.split())
     command += ("--heartbeat-timeout", "60")
-    done = heturun(*command, cwd=folder, PYTHONPATH=str(ROOT), SAMPLES=str(samples), **variables)
+    done = heturun(*command, cwd=folder, SAMPLES=str(samples), **variables)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-5000:]
     return done.stdout + done.stderr
 

@@ -25,7 +25,7 @@ from tests.helpers.heturun_jobs import clean_environment, heturun
 
 pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.27")
-pytestmark = pytest.mark.forkable
+pytestmark = pytest.mark.forkable(transformers=True)
 
 SCRIPT = (sys.executable, trainer_scripts.__file__, "--output_dir", "out", "--seed", "3", "--learning-rate", "5e-3")
 OF_TRANSFORMERS = ("classification", "tagging", "causal", "summarisation")

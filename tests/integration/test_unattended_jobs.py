@@ -10,6 +10,7 @@ import pytest
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import heturun
 
+pytestmark = pytest.mark.forkable
 SCRIPT = Path(__file__).parents[1] / "helpers/unattended_script.py"
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import sys
 
+import pytest
 from safetensors.torch import load_file
 
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import heturun
 from tests.unit.train.test_user_optimizer import RECIPES, assert_close, expected
 
+pytestmark = pytest.mark.forkable
 SCRIPT = """
 import heturun
 from tests.helpers.tiny_task import without_plots

@@ -11,7 +11,8 @@ mpirun or a shell, is run like this:
 The proxy is the process that was started: `site/sitecustomize.py` takes it over before it has imported anything. It
 ends as the script ends, and the script is killed if the proxy is. The launcher, its agents, the coordinator and
 parameter servers are not scripts and stay ordinary processes. So does a script whose interpreter, namespaces or
-import-time environment differ from the server's.
+import-time environment differ from the server's. `forkable(transformers=True)` selects servers that have also
+imported transformers and peft. A test that sets PYTHONPATH takes it from `plugin.python_path`, or nothing is forked.
 
 Do not mark a test `forkable` if it observes what forking changes:
 

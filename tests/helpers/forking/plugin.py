@@ -32,6 +32,12 @@ PRELOAD = (
     "pipeline.checkpointing.dcp",
     "pipeline.models.bert",
 )
+# For `forkable(transformers=True)`. These have servers of their own, so that other scripts run without them.
+PRELOAD_TRANSFORMERS = (
+    "transformers.trainer",
+    *(f"transformers.models.{name}.modeling_{name}" for name in ("auto", "bert", "gpt2", "llama")),
+    "peft",
+)
 
 
 def python_path() -> str:
@@ -43,6 +49,7 @@ def start_servers(directory: Path, owner: int, preload: Sequence[str]) -> None:
     """Start the servers, unless another xdist worker has, and wait until they listen."""
     from tests.helpers.forking.proxy import SERVERS  # imports modules that only Unix has
 
+    directory.mkdir(exist_ok=True)
     with (directory / "lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if (directory / "servers.log").exists():
@@ -71,7 +78,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "forkable(enabled=True): its scripts may be forked, see tests/helpers/forking")
+    config.addinivalue_line(
+        "markers", "forkable(enabled=True, transformers=False): its scripts may be forked, see tests/helpers/forking"
+    )
     if config.getoption("fork_server") and sys.platform == "linux" and not hasattr(config, "workerinput"):
         directory = tempfile.mkdtemp(prefix="fork-", dir="/tmp")  # a socket's path must be short
         os.environ[SESSION] = f"{os.getpid()}:{directory}"
@@ -85,24 +94,32 @@ def _is_forked(item: pytest.Item) -> bool:
     return item.config.getoption("fork_server") and SESSION in os.environ
 
 
+def _servers_of(item: pytest.Item) -> tuple[Path, Sequence[str]]:
+    """Return the directory of the servers that a forked test uses, and the modules that they import."""
+    directory = Path(os.environ[SESSION].partition(":")[2])
+    if any(marker.kwargs.get("transformers") for marker in item.iter_markers("forkable")):
+        return directory / "transformers", (*PRELOAD, *PRELOAD_TRANSFORMERS)
+    return directory, PRELOAD
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     """Enable forking for a test and for the fixtures that it sets up, whatever their scope."""
     with pytest.MonkeyPatch.context() as patch:
         if _is_forked(item):
-            patch.setenv(ENABLED, os.environ[SESSION].partition(":")[2])
+            patch.setenv(ENABLED, str(_servers_of(item)[0]))
             patch.setenv("PYTHONPATH", f"{os.environ['PYTHONPATH']}{os.pathsep}{SITE}")
         return (yield)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if _is_forked(item):
-        owner, _, directory = os.environ[SESSION].partition(":")
-        start_servers(Path(directory), int(owner), PRELOAD)
+        directory, preload = _servers_of(item)
+        start_servers(directory, int(os.environ[SESSION].partition(":")[0]), preload)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     if config.getoption("fork_server") and SESSION in os.environ:
-        log = Path(os.environ[SESSION].partition(":")[2], "requests.log")
-        for outcome, count in Counter(log.read_text().splitlines() if log.exists() else ()).most_common(5):
+        logs = Path(os.environ[SESSION].partition(":")[2]).rglob("requests.log")
+        for outcome, count in Counter(line for log in logs for line in log.read_text().splitlines()).most_common(5):
             terminalreporter.line(f"fork server: {count} scripts {outcome[:300]}")

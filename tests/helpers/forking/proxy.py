@@ -17,7 +17,9 @@ READ_AT_IMPORT = (
     "PYTHON", "LD_", "MALLOC_", "GLIBC_", "LANG", "LC_", "TZ", "HOME", "XDG_", "OMP_", "MKL_", "OPENBLAS_", "TORCH_",
     "PYTORCH_", "HF_", "TRANSFORMERS_", "MPL", "NUMBA_",
 )  # fmt: skip
-READ_AFTER_FORK = ("PYTHONPATH", "PYTHONUNBUFFERED", "PYTHONIOENCODING", "TORCH_CPP_LOG_LEVEL", "TORCH_NCCL_")
+READ_AFTER_FORK = (
+    "PYTHONPATH", "PYTHONUNBUFFERED", "PYTHONIOENCODING", "TORCH_CPP_LOG_LEVEL", "TORCH_NCCL_", "XDG_STATE_HOME",
+)  # fmt: skip
 LIMITS = [getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")]
 CATCHABLE = sorted(map(int, signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
 

@@ -21,7 +21,7 @@ from tests.helpers import replan_script
 from tests.helpers.netns import TwoHosts, two_hosts
 from tests.helpers.replan_script import FAST, GLOBAL_BATCH, plain_weights
 
-pytestmark = [thorough, pytest.mark.timeout(600)]
+pytestmark = [thorough, pytest.mark.timeout(900)]
 RESUMED = r"resumed from a snapshot after (\d+) updates"
 
 
@@ -103,7 +103,7 @@ def test_a_script_collects_its_checkpoint_and_export_on_the_chief_and_resumes_fr
         for steps in (10, 16):
             options = {"net": net, "node_options": {"w0": "", "w1": "chief: true"}}
             with ReplanJob(tmp_path, [*command, "--max-steps", str(steps)], [["w0", "w1"]], **options) as job:
-                assert job.finish(within_s=LIMIT_S) == 0, job.tail()
+                assert job.finish(within_s=2 * LIMIT_S) == 0, job.tail()  # includes the start of every process
             assert "the hosts do not share --checkpoint" in job.text() and not stores(net, "w0", "w1")
         assert job.numbers(RESUMED, 0)[0] == 10
         last = dcp.latest(net.private("w1") / "ck")
