@@ -10,8 +10,11 @@ PYPROJECT = Path(__file__).resolve().parents[1] / "pyproject.toml"
 
 
 def floors(pyproject: str) -> list[str]:
-    """Return NAME==VERSION for each NAME>=VERSION. Python 3.10 has no tomllib."""
-    return list(dict.fromkeys(f"{name}=={low}" for name, low in re.findall(r'"([\w.-]+)>=([\d.]+)', pyproject)))
+    """Return NAME==VERSION for the first NAME>=VERSION of each name, since an extra may ask for a later one."""
+    lowest: dict[str, str] = {}
+    for name, low in re.findall(r'"([\w.-]+)>=([\d.]+)', pyproject):  # Python 3.10 has no tomllib
+        lowest.setdefault(name, low)
+    return [f"{name}=={low}" for name, low in lowest.items()]
 
 
 if __name__ == "__main__":

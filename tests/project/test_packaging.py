@@ -13,6 +13,7 @@ import pytest
 import yaml
 from setuptools import find_packages
 
+from pipeline.api.hf_trainer.checks import TESTED_VERSIONS
 from tests.floors import floors
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -32,6 +33,10 @@ def normalize(requirement: str) -> str:
     return re.sub(r"\s*([<>=~!;,]+)\s*", r"\1", requirement.strip())
 
 
+def name_of(requirement: str) -> str:
+    return re.split(r"[^\w.-]", normalize(requirement))[0].lower()
+
+
 def extras() -> list[str]:
     """Return the requirements of the optional features."""
     optional = project()["project"]["optional-dependencies"]
@@ -39,7 +44,13 @@ def extras() -> list[str]:
 
 
 def test_the_tests_install_every_extra() -> None:
-    assert extras() and set(extras()) <= set(project()["project"]["optional-dependencies"]["dev"])
+    wanted = project()["project"]
+    added = set(extras()) - set(wanted["optional-dependencies"]["dev"])
+    assert extras() and {name_of(entry) for entry in added} <= set(map(name_of, wanted["dependencies"]))
+
+
+def test_the_trainer_extra_installs_a_transformers_that_the_trainer_accepts() -> None:
+    assert f"transformers>={TESTED_VERSIONS}" in project()["project"]["optional-dependencies"]["trainer"]
 
 
 def test_conda_users_get_the_same_dependencies_as_pip_users() -> None:
@@ -57,6 +68,7 @@ def test_floors_pin_every_dependency_to_its_lower_bound() -> None:
     pinned = floors((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     declared = [normalize(entry).partition(";")[0] for entry in project()["project"]["dependencies"]]
     assert [entry for entry in declared if entry.replace(">=", "==") not in pinned] == []
+    assert len(set(map(name_of, pinned))) == len(pinned)
 
 
 def test_only_heturun_and_pipeline_are_installed() -> None:
@@ -95,7 +107,7 @@ def test_the_top_level_datasets_directory_imports_only_our_code() -> None:
 @pytest.mark.parametrize("pattern", ["heturun/**/*.py", "pipeline/**/*.py"])
 def test_every_import_is_declared(pattern: str) -> None:
     entries = [*project()["project"]["dependencies"], *extras()]
-    declared = {re.split(r"[^\w.-]", normalize(entry))[0].lower() for entry in entries}
+    declared = set(map(name_of, entries))
     wanted = [(file, TRANSITIVE.get(name, DISTRIBUTIONS.get(name, name))) for file, name in foreign_imports(pattern)]
     assert wanted, f"no imports in {pattern}: has it moved?"
     assert [pair for pair in wanted if pair[1] not in declared] == []
