@@ -64,7 +64,6 @@ test: bytecode host
 	python3 -m pytest -n $(or $(TESTS_AT_ONCE),3) --dist loadgroup $(FORK_SERVER) $(TEST_ARGS)
 
 test-all: export HETURUN_THOROUGH = 1
-test-all: export HETURUN_CHAOS_S ?= 20
 test-all: test
 
 # uv resolves the lowest versions in seconds; pip backtracks through them for a very long time.

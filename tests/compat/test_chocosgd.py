@@ -569,6 +569,7 @@ def test_job_produces_chocosgd_output_and_files(tmp_path: Path) -> None:
     assert float(measured[0]) == pytest.approx(float(measured[1]), rel=1e-5)
 
 
+@thorough
 @pytest.mark.integration
 def test_language_model_trains_with_choco(tmp_path: Path) -> None:
     write_text(tmp_path / "data" / "wikitext-2" / "wikitext-2")

@@ -53,15 +53,10 @@ def test_error_is_relative_to_the_exact_sum() -> None:
     assert relative_error([array * 0.75 for array in exact], exact) == pytest.approx(0.25)
 
 
+@thorough
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("store", "right"),
-    [
-        ("dist_sync", True),
-        pytest.param("dist_async", True, marks=thorough),
-        pytest.param("device", True, marks=thorough),
-        pytest.param("device --gc-type 2bit", False, marks=thorough),
-    ],
+    ("store", "right"), [("dist_sync", True), ("dist_async", True), ("device", True), ("device --gc-type 2bit", False)]
 )
 def test_sum_over_three_processes_is_exact_unless_compressed(store: str, right: bool) -> None:
     small = "--num-layers 8 --image-shape 3,28,28 --num-classes 10 --num-batches 4 --disp-batches 2 --gpus 0,1,2"

@@ -129,7 +129,8 @@ def test_legacy_export_without_pooling_metadata_uses_ceil_pooling(tmp_path, meta
     assert pooling_of(tmp_path / "w") == pooling
 
 
-@pytest.mark.parametrize("old", [True, pytest.param(False, marks=thorough)])
+@thorough
+@pytest.mark.parametrize("old", [True, False])
 def test_a_checkpoint_keeps_its_pooling_when_it_is_resumed_saved_and_exported(tmp_path, old):
     def loss(name, **values):
         train(settings(tmp_path / name, **values), task(), join_world(None, timeout_s=60, directory=ROOT))

@@ -31,6 +31,7 @@ def cpu_losses(tmp_path_factory):
     return simulated_gpu.train(tmp_path_factory.mktemp("cpu"), "2x1", *PARTITION, devices="cpu").check().losses
 
 
+@pytest.mark.thorough_except("1-*")
 @pytest.mark.parametrize(
     "gpus, flags, line, uses_gpu",
     [
@@ -46,6 +47,7 @@ def test_job_trains_on_the_device_that_its_first_line_reports(tmp_path, cpu_loss
     assert difference(job.losses, cpu_losses) <= 1e-5
 
 
+@thorough
 def test_device_cpu_runs_a_gpu_layout_of_bert_on_cpus(tmp_path):
     job = simulated_gpu.train(tmp_path, "2x1", "--partition", "2,2", "--device", "cpu", script="bert").check()
     assert job.output.startswith("[0] --device cpu: 2 worker(s) on the CPUs") and job.losses and not job.pcie
@@ -167,6 +169,7 @@ def _train_on_uint8(flags):
     return sum(size for place, size in simulated_gpu.counters.pcie.items() if "transforms.py" in place)
 
 
+@thorough
 def test_training_on_uint8_inputs_has_the_losses_of_the_cpu(tmp_path):
     moved, losses = {}, {}
     for option in ("cuda", "cpu"):

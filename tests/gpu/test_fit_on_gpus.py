@@ -60,14 +60,10 @@ def train_rank(name, own_loop, pipeline, directory):
     return bool(simulated_gpu.counters.pcie)
 
 
+@thorough
 @pytest.mark.parametrize(
     ("name", "own_loop", "pipeline"),
-    [
-        ("gpt2", False, "1f1b"),
-        pytest.param("gpt2", False, "zb-v", marks=thorough),
-        pytest.param("t5", False, None, marks=thorough),
-        pytest.param("llama", True, None, marks=thorough),
-    ],
+    [("gpt2", False, "1f1b"), ("gpt2", False, "zb-v"), ("t5", False, None), ("llama", True, None)],
 )
 def test_a_cut_model_trains_on_gpus_as_it_does_whole_on_the_cpu(tmp_path, name, own_loop, pipeline):
     assert (

@@ -29,6 +29,7 @@ from pipeline.transport.device_wait import DeviceWaiter
 from pipeline.transport.host_staging import StagedTransport
 from pipeline.transport.local import local_transports
 from tests import simulated_gpu
+from tests.conftest import thorough
 from tests.helpers.pipeline_harness import Job, classification_batch, run_threads
 from tests.simulated_gpu import counters, streams
 
@@ -83,6 +84,7 @@ def _copies_per_message(num_parameters):
     return found
 
 
+@thorough
 @pytest.mark.integration
 def test_a_compressed_payload_crosses_pcie_once_however_many_parameters_it_has():
     found = simulated_gpu.run(_copies_per_message, 7)

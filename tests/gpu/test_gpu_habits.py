@@ -10,7 +10,6 @@ from torch import nn
 
 import heturun
 from tests import simulated_gpu
-from tests.conftest import thorough
 from tests.helpers.habits import STEPS, Layer, Net, Script, X, Y, through
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
@@ -94,12 +93,12 @@ def train_rank(make, directory, layout, own_loop):
         assert all(each.is_meta or each.device == devices[name] for name, each in script.model.named_parameters())
 
 
+@pytest.mark.thorough_except("kernels_that_refuse_the_cpu-2x1-*")
 @pytest.mark.parametrize(
     ("make", "layout", "own_loop"),
     [
-        *((make, "2x1", False) for make in HABITS[:3]),
-        *(pytest.param(make, "2x1", False, marks=thorough) for make in HABITS[3:]),
-        *(pytest.param(make, "1x2", True, marks=thorough) for make in HABITS),
+        *((make, "2x1", False) for make in HABITS),
+        *((make, "1x2", True) for make in HABITS),
     ],
 )
 def test_gpu_code_trains_as_in_a_plain_loop(tmp_path, make, layout, own_loop):

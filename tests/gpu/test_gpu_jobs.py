@@ -24,8 +24,9 @@ def cpu_runs():
     return {}
 
 
+@pytest.mark.thorough_except("resnet 2x2", "resnet 2x2 --preduce", "bert 2x2", "fit 2x1 --gradient-checkpointing")
 @pytest.mark.integration
-@pytest.mark.parametrize("job", [pytest.param(job, id=job.name, marks=() if job.quick else thorough) for job in JOBS])
+@pytest.mark.parametrize("job", JOBS, ids=lambda job: job.name)
 def test_a_job_on_gpus_has_the_losses_of_the_cpu(job, tmp_path, cpu_runs):
     results = job.run(partial(simulated_gpu.train, machine=MACHINE), tmp_path / "gpu")
     assert problem_of(results) is None, "\n".join(result.output for result in results)
@@ -53,6 +54,7 @@ def per_update(tmp_path, *flags):
 MODEL_BYTES = 312_192
 
 
+@pytest.mark.thorough_except("-2-*")
 @pytest.mark.integration
 @pytest.mark.parametrize(
     "flags, most_waits, most_bytes",

@@ -30,13 +30,10 @@ def train_rank(options, directory):
     return dict(waits[-1] - waits[-UPDATES])
 
 
+@thorough
 @pytest.mark.parametrize(
     "options",
-    [
-        {"backend": "nccl"},
-        pytest.param({"backend": "gloo"}, marks=thorough),
-        pytest.param({"backend": "nccl", "activation_compression": "int8"}, marks=thorough),
-    ],
+    [{"backend": "nccl"}, {"backend": "gloo"}, {"backend": "nccl", "activation_compression": "int8"}],
     ids=lambda options: "-".join(options.values()),
 )
 def test_a_cut_model_trains_without_host_waits(tmp_path, options):

@@ -30,16 +30,15 @@ def alone(tmp_path_factory):
     return train(tmp_path_factory.mktemp("alone"), "1x1")
 
 
+@thorough
 @pytest.mark.integration
 @pytest.mark.parametrize(
     "flags",
     [
         "",
-        pytest.param("--preduce", marks=thorough),
+        "--preduce",
         "--local-sgd --local-steps 2 --outer diloco",
-        pytest.param(
-            "--local-sgd --local-steps 2 --outer sparseloco --overlap-steps 1 --compressor int8", marks=thorough
-        ),
+        "--local-sgd --local-steps 2 --outer sparseloco --overlap-steps 1 --compressor int8",
     ],
 )
 def test_replicas_need_at_most_half_a_copy_of_the_weights_more(tmp_path, alone, flags):

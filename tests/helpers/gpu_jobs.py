@@ -30,7 +30,7 @@ class GpuJob:
         by_epoch: only whole epochs are compared, because timing decides which batches share a line of the log.
         tolerance: how far its losses may be from the CPU's, if rounding is coarser than in float32.
         resumes: it is stopped at a checkpoint after one epoch and resumed for a second.
-        quick: `make test` runs it, and not only `make test-all`.
+        quick: `make test-gpu GPU_ARGS=--quick` runs it too.
     """
 
     script: str

@@ -20,12 +20,13 @@ TWO_BW = {"pipeline": "2bw", "microbatches": 2, "amp": "fp16"}
 PIPEDREAM = {"pipeline": "pipedream", "microbatches": None}
 
 
+@thorough
 @pytest.mark.parametrize(
     ("layout", "launcher", "values"),
     [
         ("local_2x1", "local", TWO_BW),
-        pytest.param("local_2x2", launchers()[0], PIPEDREAM | {"amp": "fp16"}, marks=thorough),
-        pytest.param("local_2x2", "local", PIPEDREAM | {"sync": "d_psgd", "momentum": 0.0}, marks=thorough),
+        ("local_2x2", launchers()[0], PIPEDREAM | {"amp": "fp16"}),
+        ("local_2x2", "local", PIPEDREAM | {"sync": "d_psgd", "momentum": 0.0}),
     ],
     ids=["2bw", "all-reduce", "gossip without momentum"],
 )

@@ -1,8 +1,8 @@
 """Seeded chaos tests: under each synchroniser, workers are killed and frozen at random and the job must succeed.
 
-HETURUN_CHAOS_S is the training time of each job on an idle machine (default 4; `make test-all` sets 20), and
+HETURUN_CHAOS_S is the training time of each job on an idle machine (default 20), and
 HETURUN_CHAOS_SEED seeds the faults (default 0). Partial reduce runs with two stages. The other synchronisers run with
-one stage and are marked `thorough`.
+one stage.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.helpers.faulty_jobs import HEARTBEAT_S, FaultyJob, check_final_averag
 
 pytestmark = pytest.mark.forkable
 
-LENGTH_S = float(os.environ.get("HETURUN_CHAOS_S", "4"))
+LENGTH_S = float(os.environ.get("HETURUN_CHAOS_S", "20"))
 SEED = int(os.environ.get("HETURUN_CHAOS_SEED", "0"))
 EPOCHS = 3
 CALM_S = 1.0  # a pipeline is healthy if each of its stages made an update within this time
@@ -93,8 +93,9 @@ class Chaos:
         return self.job.process.poll() is None
 
 
+@thorough
 @pytest.mark.timeout(SLOWER * LENGTH_S + 3 * PATIENCE_S)
-@pytest.mark.parametrize("name", [UNFORKED, *(pytest.param(name, marks=thorough) for name in [*SYNCHRONISERS][1:])])
+@pytest.mark.parametrize("name", [UNFORKED, *[*SYNCHRONISERS][1:]])
 def test_job_survives_random_kills_and_freezes(tmp_path: Path, name: str) -> None:
     stages = 2 if name == "preduce" else 1
     options = {"stages": stages, "pipelines": 3, "restarts": 99, "epochs": EPOCHS, "epoch_s": LENGTH_S / EPOCHS}

@@ -47,6 +47,7 @@ def compare(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
     return heturun("compare", *COMMON_OPTIONS, *words, "--", sys.executable, "train.py", cwd=folder)
 
 
+@thorough
 def test_each_run_gets_a_row_and_a_rerun_does_only_the_missing_trials(folder: Path) -> None:
     runs = ("--run", "slow: --speed 10", "--run", "quick: --speed 40")
     done = compare(folder, *runs, "--run", "wrong: --broken 1", "--hetero", "0", "--hetero", "slow:factor=2")
@@ -91,6 +92,7 @@ def test_a_dry_run_prints_the_commands(folder: Path) -> None:
     assert "train.py --sync preduce --max-steps 40" in done.stdout
 
 
+@pytest.mark.thorough_except("9")
 @pytest.mark.forkable(enabled=False)  # looks for leftover processes by their command lines
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_signal_ends_the_running_job_and_keeps_finished_results(folder: Path, number: int) -> None:

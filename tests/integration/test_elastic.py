@@ -29,6 +29,7 @@ def summary(folder: Path) -> dict[str, Any]:
     return found
 
 
+@thorough
 def test_local_sgd_with_an_average_after_every_step_equals_all_reduce(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 48}, "momentum": 0.0, "batch_size": 8, "pipeline": "1f1b"}
     local = {"local_sgd": True, "local_steps": 1, "checkpoint": str(tmp_path / "a")}
@@ -57,6 +58,7 @@ def test_every_sample_is_seen_once_an_epoch_and_the_loss_falls(tmp_path: Path, n
     assert all(rank["mixing"]["mixed_bytes"] > 0 for rank in ranks)
 
 
+@thorough
 def test_a_job_without_pipelining_mixes_whole_models(tmp_path: Path) -> None:
     options: dict[str, Any] = {"pipeline": "dp", "microbatches": None, "preduce": True, "accumulate": 2}
     heturun(tmp_path, "local_1x3", launcher="local", task={"train_size": 120}, **options)
@@ -64,6 +66,7 @@ def test_a_job_without_pipelining_mixes_whole_models(tmp_path: Path) -> None:
     assert len(ranks) == 3 and sum(rank["samples"] for rank in ranks) == 240
 
 
+@thorough
 def test_threads_and_processes_log_the_same_updates_and_epochs(tmp_path: Path) -> None:
     """With 5 batches per epoch and 3 per update, the last update of each epoch has 2 batches."""
     options: dict[str, Any] = {
@@ -113,6 +116,7 @@ def test_usage_error_on_rank_zero_ends_all_ranks_with_one_line(tmp_path: Path, l
     assert "all replicas are gone" not in "".join(lines)
 
 
+@thorough
 def test_threads_without_a_synchroniser_weigh_uneven_batches_as_processes_do(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 96, "masked": True}, "batch_size": 4, "epochs": 1}
     for launcher in ("local", "threads"):

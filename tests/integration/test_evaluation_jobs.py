@@ -65,9 +65,8 @@ def assert_ends_with_the_best(folder, ranks):
     assert sorted(path.name for path in folder.glob("checkpoints/step-*")) == ["step-00000002", "step-00000006"]
 
 
-@pytest.mark.parametrize(
-    "flags", ["--preduce", *(pytest.param(each, marks=thorough) for each in ("--pipeline 1f1b-v", "--sync d_psgd"))]
-)
+@thorough
+@pytest.mark.parametrize("flags", ["--preduce", "--pipeline 1f1b-v", "--sync d_psgd"])
 def test_fit_stops_early_and_predicts_with_the_best_weights(tmp_path, flags):
     ranks = results(tmp_path, "best", flags)
     assert_ends_with_the_best(tmp_path, ranks)

@@ -85,6 +85,7 @@ def next_coordinator(job: FaultyJob, known: list[int]) -> int:
     return known[-1]
 
 
+@thorough
 def test_a_killed_or_frozen_coordinator_is_replaced_and_every_batch_is_trained_once(tmp_path: Path) -> None:
     known: list[int] = []
     with tiny_job(tmp_path, stages=2, pipelines=2, epochs=2, epoch_s=1.5, preduce=True) as job:
@@ -215,6 +216,7 @@ def test_job_survives_deaths_during_the_final_average_and_validation(tmp_path: P
         assert not job.processes()
 
 
+@thorough
 def test_custom_synchroniser_can_opt_out_of_elasticity(tmp_path: Path) -> None:
     text = "from pipeline.sync.model_averaging.partial_reduce import PartialReduce\n"
     text += "class All(PartialReduce):\n    elastic = False\n"

@@ -47,6 +47,7 @@ def run(folder, *flags):
     return done.stdout
 
 
+@thorough
 def test_updates_equal_those_of_the_joint_batch(tmp_path):
     assert "global batch 8 " in run(tmp_path, "--batch-size", "6,2")
     names = runpy.run_path(str(tmp_path / "my.py"))

@@ -14,8 +14,8 @@ import torch
 from safetensors.torch import load_file
 
 from tests.conftest import ROOT, thorough
+from tests.helpers import heturun_jobs
 from tests.helpers.fit_script import Tied, plain_training
-from tests.helpers.forking.plugin import python_path
 from tests.helpers.short_batch_script import batches, plain_loop
 from tests.unit.cluster.test_world import free_port
 
@@ -30,10 +30,7 @@ def in_empty_directory(tmp_path, monkeypatch):
 
 
 def heturun(*arguments, status=0, **variables):
-    env = {**os.environ, "PYTHONPATH": python_path(), **variables}
-    done = subprocess.run(
-        [sys.executable, "-m", "heturun", *arguments], env=env, capture_output=True, text=True, timeout=240
-    )
+    done = heturun_jobs.heturun(*arguments, **variables)
     assert done.returncode == status, done.stdout + done.stderr
     return done.stdout + done.stderr
 
@@ -59,6 +56,7 @@ def test_unseeded_ranks_train_rank_zeros_model_and_keep_only_their_stage():
     assert "layers.0.weight" in first and "layers.0.weight" not in last and "layers.1.weight" not in first
 
 
+@thorough
 def test_threads_get_a_copy_each_and_leave_the_whole_model_trained():
     heturun("-w", "4", "--launcher", "threads", *SCRIPT, *TWO_BY_TWO)
     assert_export_equals_plain_training()
@@ -71,6 +69,7 @@ def test_elastic_replicas_start_from_pipeline_zero_with_flags_from_the_environme
     assert_export_equals_plain_training()  # averaging after every SGD step equals all-reduce
 
 
+@thorough
 def test_without_a_layout_each_process_is_a_replica_and_fit_can_be_called_again():
     heturun("-w", "2", *SCRIPT, FIT_CASE="twice")
     assert_export_equals_plain_training()
@@ -88,6 +87,7 @@ def test_fit_can_be_called_again_where_rank_0_serves_the_store_at_a_fixed_port()
     assert_export_equals_plain_training()
 
 
+@thorough
 def test_the_export_survives_the_loss_of_pipeline_zero():
     script = Path("dying.py")
     script.write_text(

@@ -15,16 +15,15 @@ pytestmark = pytest.mark.forkable(transformers=True)
 SCRIPT = str(Path(__file__).parents[1] / "helpers" / "generating_script.py")
 
 
+@thorough
 @pytest.mark.parametrize(
     ("scenarios", "workers", "flags"),
     [
         ("llama,misuse,fit", 2, "--placement 2x1"),
-        pytest.param(
-            "llama+lora,t5,gemma2,bart,whisper,llava,meta,loop", 2, "--placement 2x1 --pipeline 1f1b-v", marks=thorough
-        ),
-        pytest.param("idle", 2, "--placement 2x1", marks=thorough),
-        pytest.param("loop", 4, "--placement 2x2 --preduce", marks=thorough),
-        pytest.param("fit", 4, "--placement 2x2 --preduce", marks=thorough),
+        ("llama+lora,t5,gemma2,bart,whisper,llava,meta,loop", 2, "--placement 2x1 --pipeline 1f1b-v"),
+        ("idle", 2, "--placement 2x1"),
+        ("loop", 4, "--placement 2x2 --preduce"),
+        ("fit", 4, "--placement 2x2 --preduce"),
     ],
 )
 def test_stages_generate_what_the_whole_model_does(tmp_path, scenarios, workers, flags):

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
 import sys
 
 import pytest
 import torch
 
 from tests.conftest import ROOT, thorough
-from tests.helpers.forking.plugin import python_path
 from tests.helpers.habits import HABITS, REFUSED_IN_STAGES, outcome, plain_loop, script_of
+from tests.helpers.heturun_jobs import heturun
 
 pytestmark = pytest.mark.forkable
 WITHOUT_A_LOOP = [name for name in HABITS if script_of(name).between is None]
@@ -23,11 +21,8 @@ STATELESS += ["features_in_a_list", "hook_on_an_activation"]
 def run(directory, api, names, layout, *flags, launcher="local"):
     workers = str(int(layout[0]) * int(layout[2]))
     command = ["-w", workers, "--launcher", launcher, sys.executable, str(ROOT / "tests/helpers/habits.py")]
-    done = subprocess.run(
-        [sys.executable, "-m", "heturun", *command, str(directory), api, *names, "--", *flags],
-        env={**os.environ, "PYTHONPATH": python_path(), "HETURUN_ARGS": f"--placement {layout}"},
-        cwd=directory, capture_output=True, text=True, timeout=280,
-    )  # fmt: skip
+    arguments = [str(directory), api, *names, "--", *flags]
+    done = heturun(*command, *arguments, cwd=directory, HETURUN_ARGS=f"--placement {layout}")
     assert done.returncode == 0, done.stdout + done.stderr
     return {name: outcome(directory, name) for name in names}
 

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from heturun.launch.backends.mpi import find_mpirun
+from tests.conftest import thorough
 from tests.helpers.heturun_jobs import (
     HETURUN,
     LIMIT_S,
@@ -151,6 +152,7 @@ def test_a_rank_that_is_killed_ends_the_job_with_128_and_the_signal(launcher: st
     assert "rank 1 (localhost, stage 0, pipeline 1) was ended by signal 9 (SIGKILL)" in running.lines[-1]
 
 
+@pytest.mark.thorough_except("local")
 @both_launchers
 def test_primary_error_is_reported_instead_of_secondary_ones(launcher: str) -> None:
     code = (
@@ -171,6 +173,7 @@ def test_primary_error_is_reported_instead_of_secondary_ones(launcher: str) -> N
     assert running.lines[-2] == "the real reason:"
 
 
+@pytest.mark.thorough_except("c.Abort*")
 @needs_mpi
 @pytest.mark.parametrize("how", ["control.failed('bad shard', secondary=False); sys.exit(6)", "c.Abort(6)"])
 def test_a_failing_stage_of_an_mpi_world_is_named_although_mpirun_ends_its_peers(how: str, folder: Path) -> None:
@@ -196,6 +199,7 @@ def test_missing_command_is_a_one_line_error() -> None:
     assert "cannot start 'surely-no-such-program'" in done.stderr.splitlines()[-1]
 
 
+@pytest.mark.thorough_except("2-local", "15-mpi")
 @both_launchers
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
 def test_signal_ends_all_processes(launcher: str, signum: signal.Signals) -> None:
@@ -224,6 +228,7 @@ def test_ignored_signals_stay_ignored_for_the_workers_too_as_under_nohup(launche
     assert running.lines[-1] == "[localhost/0/0] True False False"
 
 
+@pytest.mark.thorough_except("local")
 @both_launchers
 def test_process_that_ignores_sigterm_is_killed(launcher: str) -> None:
     with job("--launcher", launcher, "-w", "2", code=READY_AND_IGNORE_SIGTERM) as running:
@@ -255,6 +260,7 @@ def seconds_to_end_by_two_signals(launcher: str) -> float:
         return time.monotonic() - start
 
 
+@pytest.mark.thorough_except("deaf-*")
 @both_launchers
 @pytest.mark.parametrize("code", [READY_AND_WAIT, READY_AND_IGNORE_SIGTERM], ids=["obedient", "deaf"])
 def test_no_process_survives_a_killed_launcher(launcher: str, code: str) -> None:
@@ -267,6 +273,7 @@ def test_no_process_survives_a_killed_launcher(launcher: str, code: str) -> None
         wait_until_gone(started)
 
 
+@pytest.mark.thorough_except("local")
 @both_launchers
 def test_child_processes_end_with_their_rank(launcher: str) -> None:
     code = (
@@ -281,6 +288,7 @@ def test_child_processes_end_with_their_rank(launcher: str) -> None:
         assert running.left(within_s=3) == []
 
 
+@thorough
 @needs_mpi
 def test_killed_mpirun_or_agents_end_the_job(folder: Path) -> None:
     layout = ["--placement", "local_2x2"]
@@ -298,6 +306,7 @@ def test_killed_mpirun_or_agents_end_the_job(folder: Path) -> None:
         assert word in "\n".join(running.lines[-3:])
 
 
+@pytest.mark.thorough_except("local")
 @both_launchers
 def test_two_jobs_run_side_by_side(launcher: str, folder: Path) -> None:
     code = (

@@ -117,6 +117,7 @@ def test_the_wheel_has_the_packages_and_the_project_files_and_nothing_else(wheel
     assert run("git", "status", "--porcelain", cwd=checkout) == "", "the build left files in the checkout"
 
 
+@thorough
 def test_an_sdist_builds_the_same_wheel(wheel: Path, checkout: Path, tmp_path: Path) -> None:
     run("git", "clone", "-q", checkout, "clone", cwd=tmp_path)
     build = f"from setuptools import build_meta; build_meta.build_sdist({str(tmp_path)!r})"

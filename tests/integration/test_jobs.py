@@ -84,6 +84,7 @@ def test_two_pipelines_of_two_stages_equal_one_process_with_the_double_batch(tmp
     assert_close(final(tmp_path / "a"), final(tmp_path / "b"), 1e-6)
 
 
+@thorough
 def test_clipped_training_is_bitwise_equal_across_partitions_and_backends(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 48}, "clip_grad_norm": 0.05, "microbatches": 2}
     cuts = {"two": ("local_2x2", "local", "gpipe"), "one": ("local_1x2", "threads", "1f1b")}
@@ -93,6 +94,7 @@ def test_clipped_training_is_bitwise_equal_across_partitions_and_backends(tmp_pa
     assert_close(final(tmp_path / "two_kept"), final(tmp_path / "one_kept"), 0.0)
 
 
+@thorough
 def test_replicas_without_a_pipeline_equal_one_process_with_the_double_batch(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 48}, "pipeline": "dp", "microbatches": None}
     heturun(tmp_path / "two", "local_1x2", batch_size=8, checkpoint=str(tmp_path / "a"), **options)
@@ -123,6 +125,7 @@ def test_a_checkpoint_of_four_stages_resumes_with_two(tmp_path: Path) -> None:
 INTERLEAVED: dict[str, Any] = {"pipeline": "interleaved"}
 
 
+@thorough
 @pytest.mark.parametrize("launcher", ONE_OF_THEM)
 def test_workers_that_hold_several_stages_train_the_model_of_one_process_bit_for_bit(
     tmp_path: Path, launcher: str
@@ -152,7 +155,8 @@ def test_resume_can_change_the_schedule_and_stages_per_worker(tmp_path: Path) ->
     assert_close(final(tmp_path / "kept"), final(tmp_path / "whole_kept"), 0.0)
 
 
-@pytest.mark.parametrize("launcher", ["threads", pytest.param("local", marks=thorough)])
+@thorough
+@pytest.mark.parametrize("launcher", ["threads", "local"])
 @pytest.mark.parametrize("sync", [{}, {"preduce": True}], ids=["all-reduce", "preduce"])
 def test_loss_falls_with_interleaved_replicas(tmp_path: Path, launcher: str, sync: dict[str, Any]) -> None:
     options: dict[str, Any] = {"task": {"train_size": 96}, "epochs": 3, "learning_rate": 0.2, "microbatches": 4}

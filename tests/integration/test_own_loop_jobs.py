@@ -58,20 +58,10 @@ def test_all_reduce_equals_a_plain_loop(tmp_path, flags):
         assert "2 call pipe.evaluate while 2 call pipe.step" in rank["mismatch"]
 
 
+@thorough
 @pytest.mark.parametrize(
     "flags",
-    [
-        "--preduce",
-        *(
-            pytest.param(each, marks=thorough)
-            for each in (
-                "--local-sgd --local-steps 3",
-                "--local-sgd --outer diloco",
-                "--adpsgd",
-                "--preduce --overlap-sync",
-            )
-        ),
-    ],
+    ["--preduce", "--local-sgd --local-steps 3", "--local-sgd --outer diloco", "--adpsgd", "--preduce --overlap-sync"],
 )
 def test_elastic_pipelines_share_each_pass_and_agree_between_passes(tmp_path, flags):
     ranks = results(tmp_path, "elastic", flags)

@@ -28,7 +28,8 @@ OPTIONS: dict[str, Any] = {
 }
 
 
-@pytest.mark.parametrize("clip", [None, pytest.param(0.5, marks=thorough)])
+@thorough
+@pytest.mark.parametrize("clip", [None, 0.5])
 def test_synchronous_servers_are_an_all_reduce(tmp_path: Path, clip: float | None) -> None:
     """Uses two replicas, and three servers requested from the launcher."""
     more = {"launcher": "local", "batch_size": 4, "accumulate": 2, "clip_grad_norm": clip, **OPTIONS}

@@ -34,6 +34,7 @@ def test_pipeline_frozen_while_saving_publishes_nothing_and_rejoins(tmp_path: Pa
         assert not list(folder.glob(".step-*.p0.g0.*")), "what it had half written is gone"
 
 
+@thorough
 def test_surviving_pipeline_writes_the_last_checkpoint_and_the_export(tmp_path: Path) -> None:
     folder, weights = tmp_path / "ck", tmp_path / "w.safetensors"
     options = {"pipelines": 3, "local_sgd": True, "checkpoint": str(folder), "export": str(weights)}

@@ -1,6 +1,6 @@
 """Seeded chaos tests with replicated parameter servers: each push is applied once despite kills and freezes.
 
-HETURUN_CHAOS_S is the training time of each job on an idle machine (default 40, so two minutes for all three), and
+HETURUN_CHAOS_S is the training time of each job on an idle machine (default 20), and
 HETURUN_CHAOS_SEED seeds the faults. `make search` does the same to thousands of short simulated jobs.
 """
 
@@ -24,7 +24,7 @@ from tests.integration.test_chaos import CALM_S, PATIENCE_S, SEED, SLOWER, Chaos
 
 pytestmark = pytest.mark.forkable
 
-LENGTH_S = float(os.environ.get("HETURUN_CHAOS_S", "40"))
+LENGTH_S = float(os.environ.get("HETURUN_CHAOS_S", "20"))
 EPOCH_S = 3.0  # a lost server rejoins at the end of an epoch
 SERVERS = 3
 MAX_UNLOGGED_PUSHES = 2  # pushes that a pipeline may have made but not logged before it was lost

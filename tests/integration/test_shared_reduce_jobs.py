@@ -27,6 +27,7 @@ def trained(folder, hosts, **values):
     return [record["weights"] for record in records], [record["shared"] for record in records]
 
 
+@thorough
 def test_two_replicas_use_shared_memory_unless_told_not_to_and_get_the_bits_of_gloo(tmp_path):
     options = {"clip_grad_norm": 0.5, "accumulate": 2, "amp": "bf16"}
     weights, shared = trained(tmp_path / "shared", "aa", **options)

@@ -44,13 +44,14 @@ def run(launcher: str, arguments: str, folder: Path) -> tuple[bool, str]:
     return not any(statuses), (folder / "output").read_text()
 
 
+@thorough
 @pytest.mark.parametrize(
     ("launcher", "steps", "flags"),
     [
         ("heturun", "cutting", STATIC),
-        pytest.param("variables", ALL_STEPS, STATIC, marks=thorough),
-        pytest.param("heturun", "tracing profiling checking reading", ELASTIC, marks=thorough),
-        pytest.param("torchrun", "loop tracing", "--placement 1x2 --local-sgd", marks=thorough),
+        ("variables", ALL_STEPS, STATIC),
+        ("heturun", "tracing profiling checking reading", ELASTIC),
+        ("torchrun", "loop tracing", "--placement 1x2 --local-sgd"),
     ],
 )
 def test_nobody_times_out_while_a_rank_makes_progress(tmp_path, launcher, steps, flags):

@@ -58,6 +58,7 @@ def probed(output: str) -> list[str]:
     return sorted(line.partition("] ")[2] for line in output.splitlines() if "step=" in line)
 
 
+@thorough
 def test_a_requeued_job_resumes_where_the_signal_stopped_it(slurm: Slurm, tmp_path: Path) -> None:
     options = ("--grace", "80", "--timeout", "170")
     job = submit(slurm, tmp_path, *options, *ENDLESS, "--placement", "2x1", "--checkpoint", "ck")

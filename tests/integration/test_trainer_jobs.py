@@ -84,13 +84,14 @@ def assert_same(folder, reference, ranks, *, logs_all=True, without=()):
         assert_close(found.get("predictions"), expected.get("predictions"), atol=1e-4, rtol=0)
 
 
+@thorough
 @pytest.mark.parametrize(
     "flags",
     [
         "--placement 2x2",
-        pytest.param("--placement 2x1", marks=thorough),
-        pytest.param("--placement 3+1", marks=thorough),
-        pytest.param("--placement=2x2 --batch-size 5,3 --pipeline zb-v --microbatches 2", marks=thorough),
+        "--placement 2x1",
+        "--placement 3+1",
+        "--placement=2x2 --batch-size 5,3 --pipeline zb-v --microbatches 2",
     ],
 )
 def test_scripts_give_the_results_of_the_stock_classes(tmp_path, stock, flags):

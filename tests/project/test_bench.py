@@ -50,18 +50,21 @@ def test_benchmark_prints_its_usage(name: str) -> None:
     assert f"bench/{name}" in text and "--rounds" in text
 
 
+@thorough
 @pytest.mark.integration
 def test_scale_benchmark_reports_simulation_time_and_memory() -> None:
     text = run("scale.py", "--only", "allreduce", "--pipelines", "4")
     assert re.search(r"simulate 4 x 4, 100 updates, allreduce +\d+\.\d +0\.\d+ GB", text), text
 
 
+@thorough
 @pytest.mark.integration
 def test_coordinator_benchmark_runs_against_a_real_coordinator() -> None:
     text = run("coordinator.py", "--stages", "1", "--pipelines", "4", "--seconds", "0.2", "--rate", "200")
     assert "scheduler alone" in text and "200 asked for" in text
 
 
+@thorough
 @pytest.mark.integration
 def test_server_benchmark_pushes_to_a_real_server() -> None:
     text = run("servers.py", "--parts", "loopback", "--sizes-mb", "0.1", "--rounds", "2")

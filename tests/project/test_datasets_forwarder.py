@@ -85,14 +85,10 @@ def hide_their_package(their_directory: Path, tmp_path: Path) -> str:
     return f"import sys\nsys.path[:] = [{str(mirror)!r} if p == {str(their_directory)!r} else p for p in sys.path]\n"
 
 
+@thorough
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    "first",
-    [
-        "import datasets",
-        pytest.param("import pipeline.datasets, datasets", marks=thorough),
-        pytest.param("import transformers.modelcard, datasets", marks=thorough),
-    ],
+    "first", ["import datasets", "import pipeline.datasets, datasets", "import transformers.modelcard, datasets"]
 )
 def test_in_the_checkout_both_packages_work_under_one_name(first: str, their_directory: Path, tmp_path: Path) -> None:
     python(first + HUGGING_FACE + OLD_SUBMODULES + OLD_NAMES + TRANSFORMERS, tmp_path, ROOT, their_directory)
@@ -150,8 +146,9 @@ def test_a_second_checkout_and_leftover_directories_do_no_harm(their_directory: 
     python(code, tmp_path, ROOT, their_directory)
 
 
+@thorough
 @pytest.mark.integration
-@pytest.mark.parametrize("where", ["inside", pytest.param("outside", marks=thorough)])
+@pytest.mark.parametrize("where", ["inside", "outside"])
 def test_a_user_file_trains_on_hugging_face_data(where: str, their_directory: Path, tmp_path: Path) -> None:
     source = """
     import torch

@@ -68,6 +68,7 @@ def test_an_unknown_module_or_name_is_still_an_error():
         from pipeline.schedules import attic  # noqa: F401
 
 
+@pytest.mark.thorough_except("pipeline.coordinator-*", "heturun.*")
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("path", "option"),

@@ -64,8 +64,9 @@ def test_everything_that_a_release_s_programs_import_is_there(programs, release)
     assert [each for each in sorted(imports) if not hasattr(__import__(each[0], fromlist=[each[1]]), each[1])] == []
 
 
+@thorough
 @pytest.mark.integration
-@pytest.mark.parametrize("release", ["caf1492", pytest.param("1cac1df", marks=thorough)])
+@pytest.mark.parametrize("release", ["caf1492", "1cac1df"])
 def test_train_bert_of_a_release_trains_to_the_weights_that_it_reached_then(programs, release, tmp_path):
     run = ROOT / "tests" / "releases" / release / "sgd"
     result = tmp_path / "result.safetensors"

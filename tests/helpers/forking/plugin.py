@@ -94,9 +94,15 @@ def _is_forked(item: pytest.Item) -> bool:
     return item.config.getoption("fork_server") and SESSION in os.environ
 
 
+def _session() -> tuple[int, Path]:
+    """Return the pid of the pytest process and the directory of its servers."""
+    pid, _, directory = os.environ[SESSION].partition(":")
+    return int(pid), Path(directory)
+
+
 def _servers_of(item: pytest.Item) -> tuple[Path, Sequence[str]]:
     """Return the directory of the servers that a forked test uses, and the modules that they import."""
-    directory = Path(os.environ[SESSION].partition(":")[2])
+    _, directory = _session()
     if any(marker.kwargs.get("transformers") for marker in item.iter_markers("forkable")):
         return directory / "transformers", (*PRELOAD, *PRELOAD_TRANSFORMERS)
     return directory, PRELOAD
@@ -115,11 +121,11 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if _is_forked(item):
         directory, preload = _servers_of(item)
-        start_servers(directory, int(os.environ[SESSION].partition(":")[0]), preload)
+        start_servers(directory, _session()[0], preload)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     if config.getoption("fork_server") and SESSION in os.environ:
-        logs = Path(os.environ[SESSION].partition(":")[2]).rglob("requests.log")
+        logs = _session()[1].rglob("requests.log")
         for outcome, count in Counter(line for log in logs for line in log.read_text().splitlines()).most_common(5):
             terminalreporter.line(f"fork server: {count} scripts {outcome[:300]}")

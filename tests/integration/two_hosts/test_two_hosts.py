@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.helpers.netns import NAMES, TwoHosts, two_hosts
 
@@ -120,6 +121,7 @@ def addresses(lines: list[str]) -> list[str]:
     return [value["HETURUN_ADDRESS"] for _, value in sorted(told(lines).items())]
 
 
+@pytest.mark.thorough_except("ssh-w1", "mpi-w0")
 @pytest.mark.parametrize("on", NAMES)
 def test_every_rank_runs_on_the_host_that_the_layout_names(launch: Launch, launcher: str, on: str) -> None:
     status, lines = launch.run(launcher, TELL, on=on)
@@ -131,6 +133,7 @@ def test_every_rank_runs_on_the_host_that_the_layout_names(launch: Launch, launc
     assert places == ["[w0/0/0]", "[w0/0/1]", "[w1/1/0]", "[w1/1/1]"]
 
 
+@pytest.mark.thorough_except("ssh")
 def test_the_users_paths_directory_and_variables_reach_the_other_host(launch: Launch, launcher: str) -> None:
     launch.cluster("{host: w0, workers: 4, chief: true}", "{host: w1, workers: 4}", more="env: {FROM_FILE: a b}\n")
     own_path = f"{OWN_PATH}:/some where/bin"
@@ -153,6 +156,7 @@ def test_the_users_paths_directory_and_variables_reach_the_other_host(launch: La
     assert far["arguments"][:2] == ["two words", "$HOME"]
 
 
+@thorough
 def test_ranks_advertise_routable_addresses_when_the_hostname_resolves_to_loopback(
     launch: Launch, launcher: str
 ) -> None:
@@ -166,6 +170,7 @@ def test_ranks_advertise_routable_addresses_when_the_hostname_resolves_to_loopba
     assert addresses(lines) == [own["w0"], own["w1"]]
 
 
+@thorough
 def test_ranks_advertise_configured_ipv6_addresses(launch: Launch, launcher: str) -> None:
     own = launch.net.addresses6
     launch.cluster(
@@ -178,6 +183,7 @@ def test_ranks_advertise_configured_ipv6_addresses(launch: Launch, launcher: str
     assert all(value["HETURUN_CONTROL"].startswith(f"[{own['w0']}]:") for value in told(lines).values())
 
 
+@pytest.mark.thorough_except("ssh")
 def test_interface_option_selects_the_address(launch: Launch, launcher: str) -> None:
     launch.cluster("{host: w0, workers: 4, chief: true, interface: e0}", "{host: w1, workers: 4, interface: e0}")
     status, lines = launch.run(launcher, TELL, layout="pair")
@@ -185,6 +191,7 @@ def test_interface_option_selects_the_address(launch: Launch, launcher: str) -> 
     assert addresses(lines) == [launch.net.addresses[name] for name in NAMES]
 
 
+@thorough
 def test_dotted_host_names_work(launch: Launch, launcher: str) -> None:
     launch.cluster("{host: w0.example.org, workers: 1, chief: true}", "{host: w1.example.org, workers: 1}")
     status, lines = launch.run(launcher, TELL, layout="dotted")
@@ -192,6 +199,7 @@ def test_dotted_host_names_work(launch: Launch, launcher: str) -> None:
     assert [told(lines)[rank]["hostname"] for rank in range(2)] == ["w0", "w1"]
 
 
+@thorough
 def test_without_a_layout_every_worker_of_every_host_runs(launch: Launch, launcher: str) -> None:
     launch.cluster("{host: w0, workers: 1, chief: true}", "{host: w1, workers: 2}")
     status, lines = launch.run(launcher, TELL, layout=None)
@@ -215,6 +223,7 @@ print("MET", os.environ["RANK"], world.rank, world.size, met)
     assert met == [f"{rank} {rank % 2} 2 [(0, 'w0'), (1, 'w1')]" for rank in range(4)]
 
 
+@pytest.mark.thorough_except("ssh")
 def test_values_are_published_from_host_to_host(launch: Launch, launcher: str) -> None:
     code = """
 import os
@@ -228,6 +237,7 @@ print("GOT", control.lookup(f"of {1 - rank}", timeout_s=20))
     assert sorted(line.partition("GOT ")[2] for line in lines if "GOT" in line) == ["value 0", "value 1"]
 
 
+@pytest.mark.thorough_except("ssh")
 def test_a_killed_rank_of_the_other_host_ends_both_hosts(launch: Launch, launcher: str) -> None:
     job = launch.start(
         launcher, "import os, time\nprint('UP', os.environ['RANK'], os.getpid(), flush=True)\ntime.sleep(300)"
@@ -241,6 +251,7 @@ def test_a_killed_rank_of_the_other_host_ends_both_hosts(launch: Launch, launche
     assert lines[-1] == "heturun: rank 3 (w1, stage 1, pipeline 1) was ended by signal 9 (SIGKILL)"
 
 
+@pytest.mark.thorough_except("ssh")
 def test_the_first_real_error_of_either_host_comes_last(launch: Launch, launcher: str) -> None:
     code = """
 import os, sys, time
@@ -267,6 +278,7 @@ time.sleep(300)
     ]
 
 
+@pytest.mark.thorough_except("ssh-2")
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_to_the_launcher_ends_both_hosts(launch: Launch, launcher: str, signum: signal.Signals) -> None:
     job = launch.start(launcher, "import time\nprint('UP', flush=True)\ntime.sleep(300)", layout="pair")
@@ -276,6 +288,7 @@ def test_a_signal_to_the_launcher_ends_both_hosts(launch: Launch, launcher: str,
     assert status == 128 + signum, lines
 
 
+@pytest.mark.thorough_except("mpi")
 def test_a_launcher_that_is_killed_leaves_nothing_on_either_host(launch: Launch, launcher: str) -> None:
     deaf = (
         "import signal, time\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\nprint('UP', flush=True)\ntime.sleep(300)"

@@ -143,6 +143,7 @@ def test_killed_remote_rank_restarts_up_to_max_restarts(hosts: TwoHosts, tmp_pat
     assert lines[-1] == f"heturun: the job succeeded, but lost {KILLED}, and started it again; {KILLED}"
 
 
+@thorough
 @both_launchers
 def test_pipeline_rejoins_after_a_link_outage_without_a_restart(hosts: TwoHosts, tmp_path: Path, launcher: str) -> None:
     with job(hosts, tmp_path, launcher) as running:

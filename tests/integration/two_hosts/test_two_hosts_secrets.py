@@ -16,6 +16,7 @@ import pytest
 
 from heturun.launch.backends.mpi import find_mpirun
 from pipeline.core.version import VERSION
+from tests.conftest import thorough
 from tests.helpers.netns import PREFIX, TwoHosts, two_hosts
 from tests.integration.two_hosts.test_two_hosts import TELL, Launch, told
 
@@ -103,6 +104,7 @@ def test_key_and_secret_variables_are_encrypted_between_hosts(launch: Launch, la
         assert heard.count(secret) == 0
 
 
+@thorough
 @needs_mpi
 @pytest.mark.parametrize("how", ["in order", "launcher", "mpirun", "agent", "cable"])
 def test_open_mpi_files_are_removed_on_both_hosts_however_the_job_ends(launch: Launch, how: str) -> None:
@@ -146,6 +148,7 @@ def wait_until_gone(net: TwoHosts, host: str) -> None:
         time.sleep(0.05)
 
 
+@thorough
 def test_addresses_take_precedence_over_swapped_host_names(launch: Launch, launcher: str) -> None:
     own = launch.net.addresses
     launch.cluster(
@@ -159,6 +162,7 @@ def test_addresses_take_precedence_over_swapped_host_names(launch: Launch, launc
     assert [ranks[rank]["HETURUN_ADDRESS"] for rank in range(2)] == [own["w1"], own["w0"]]
 
 
+@thorough
 def test_spaces_in_tmpdir_and_percent_signs_in_the_key_path_work(launch: Launch, launcher: str) -> None:
     folder = launch.folder / "temporary files"
     folder.mkdir()
@@ -179,6 +183,7 @@ def test_the_cause_of_a_failed_start_comes_last(launch: Launch, launcher: str) -
     assert "w1" in lines[-1] and "Permission denied" in lines[-1] and "ssh-copy-id w1" in lines[-1]
 
 
+@pytest.mark.thorough_except("ssh")
 def test_version_mismatch_between_hosts_is_a_one_line_error(launch: Launch, launcher: str) -> None:
     code = (
         "import os, time\n"

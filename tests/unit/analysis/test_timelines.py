@@ -317,6 +317,7 @@ def test_simulated_traces_can_be_compared_side_by_side(tmp_path: Path, capsys: p
         assert path.stat().st_size > 1000
 
 
+@thorough
 @pytest.mark.integration
 def test_a_job_is_recorded_and_explained(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     heturun(tmp_path, "local_2x2", launcher="local", epochs=4, trace=str(tmp_path / "trace"))

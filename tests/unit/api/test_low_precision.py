@@ -95,6 +95,7 @@ def test_a_bfloat16_llama_learns_as_much_as_float32_at_a_small_rate():
     assert first - model.float()(**BATCH).loss.item() == pytest.approx(first - plain(**BATCH).loss.item(), rel=0.1)
 
 
+@pytest.mark.thorough_except("sgd", "adamw", "adamw8bit")
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_every_built_in_optimiser_moves_bfloat16_weights_as_far_as_float32_ones(name):
     rate = {"lars": 0.1, "muon": 1e-3}.get(name, 1e-4)
@@ -114,6 +115,7 @@ def test_the_second_moment_decays_in_bfloat16():
     assert optimizer.state[weight]["exp_avg_sq"].float().mean() == pytest.approx(1e-3 * 0.999**100, rel=0.01)
 
 
+@thorough
 @pytest.mark.parametrize(
     ("name", "dtype"), [("adamw", torch.bfloat16), ("adamw8bit", torch.bfloat16), ("muon", torch.float16)]
 )
@@ -141,6 +143,7 @@ SYNCHRONISERS = [
 ]
 
 
+@pytest.mark.thorough_except("{}")
 @pytest.mark.parametrize("options", SYNCHRONISERS, ids=str)
 def test_bfloat16_replicas_move_as_far_as_float32_ones_and_end_equal(options):
     options = {"optimizer": "sgd", "momentum": 0, "learning_rate": 2e-4, "batch_size": 2, "epochs": 2, **options}
@@ -222,6 +225,7 @@ def test_a_users_optimiser_gets_a_warning_if_it_loses_small_updates(dtype, make,
     assert sum("is bfloat16, so" in line for line in lines) == warns
 
 
+@pytest.mark.thorough_except("bitsandbytes.*")
 @pytest.mark.parametrize(
     "name", ["torchao.AdamW8bit", "torchao.AdamW4bit", "torchao.AdamWFp8", "bitsandbytes.AdamW8bit"]
 )

@@ -39,6 +39,7 @@ def loaded(family, path):
     return type(built(family)).from_pretrained(path)
 
 
+@pytest.mark.thorough_except("llama+lora")
 @pytest.mark.parametrize("family", ["gpt2", "mixtral", "t5", "llama+lora"])
 def test_a_checkpoint_alone_gives_the_trained_model_and_its_tokenizer(family):
     model, rows = built(family), [{"input_ids": ids, "labels": ids} for ids in text(8, False)["input_ids"].tolist()]

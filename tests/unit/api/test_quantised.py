@@ -20,6 +20,7 @@ from pipeline.models import stand_ins
 from pipeline.models.layered import build_blocks
 from pipeline.models.quantised import scale_bytes
 from pipeline.models.replay.units import copy_modules
+from tests.conftest import thorough
 from tests.helpers.qlora_script import (
     RATE,
     ROWS,
@@ -54,6 +55,7 @@ def assert_close(found, expected, atol=1e-5):
     torch.testing.assert_close(dict(found), dict(expected), rtol=0, atol=atol)
 
 
+@pytest.mark.thorough_except("nf4-True")
 @pytest.mark.parametrize(("kind", "reads_init"), [("nf4", True), ("nf4", False), ("int8", True), ("int8", False)])
 def test_training_with_validations_and_a_resume_equals_a_plain_loop(kind, reads_init, repacking):
     expected = plain_training(with_lora(pretrained(kind)), 3)
@@ -96,6 +98,7 @@ def test_an_adapter_is_exported_from_a_checkpoint_without_its_base_or_beside_it(
     assert_close(peft.PeftModel.from_pretrained(pretrained("nf4"), "adapter").state_dict(), expected)
 
 
+@thorough
 @pytest.mark.parametrize("kind", ["nf4", "int8"])
 def test_a_self_contained_checkpoint_brings_its_own_scales(kind):
     save_base("other", seed=1)
@@ -148,6 +151,7 @@ def test_a_model_that_was_evaluated_before_still_learns(kind):
     assert all((found[name] - each).norm() < 0.1 * (start[name] - each).norm() for name, each in expected.items())
 
 
+@pytest.mark.thorough_except("nf4")
 @pytest.mark.parametrize("kind", [None, "nf4", "int8"])
 def test_large_matrices_are_traced_and_checked_without_being_formed(kind, monkeypatch):
     formed, stand_in = [], stand_ins.stand_in
@@ -206,6 +210,7 @@ def test_a_copy_keeps_the_class_of_a_parameter_and_has_its_own_state():
 LORA = {"task_type": "CAUSAL_LM", "target_modules": ["q_proj", "up_proj"]}
 
 
+@pytest.mark.thorough_except("lora", "qlora")
 @pytest.mark.parametrize(
     ("config", "kind"),
     [

@@ -126,6 +126,7 @@ def test_the_best_weights_reach_a_host_that_cannot_read_their_checkpoint(hosts):
     assert_close(fit(At(), **worst), plain_loop(1))
 
 
+@thorough
 def test_a_checkpoint_that_only_one_host_has_is_offered_to_the_others(hosts, tmp_path):
     hosts.launch(1, "a")
     fit(At(), epochs=2)

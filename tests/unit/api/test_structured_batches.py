@@ -119,6 +119,7 @@ def plain_weights(model, batches, loss):
     return model.state_dict()
 
 
+@pytest.mark.thorough_except("detection-True-options1", "graphs-False-options2", "packed_texts-True-*", "totals-*")
 @pytest.mark.parametrize(
     ("task", "own_loop", "options"),
     [

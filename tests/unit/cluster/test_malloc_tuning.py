@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.conftest import thorough
+
 ROOT = Path(__file__).resolve().parents[3]
 STEPS = """
     import resource, sys
@@ -37,6 +39,7 @@ def page_faults(what: str, **environment: str) -> int:
     return int(done.stdout)
 
 
+@thorough
 @pytest.mark.integration
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="glibc alone has these settings")
 def test_keeping_freed_memory_avoids_page_faults() -> None:

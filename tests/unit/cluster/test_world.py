@@ -131,6 +131,7 @@ def check_two_by_two(directory: Path) -> list[dict[str, object]]:
     return everyone
 
 
+@thorough
 @pytest.mark.integration
 def test_collectives_work_on_2x2_with_torchrun_variables(tmp_path: Path) -> None:
     job = ranks_as_torchrun(4, HETURUN_KEY="ab" * 32)  # with a key, values in the store are signed
@@ -167,6 +168,7 @@ def test_slurms_variables_are_enough(tmp_path: Path) -> None:
     assert [each["last"] for each in read_results(tmp_path, 2)] == [["of", 1]] * 2
 
 
+@thorough
 @pytest.mark.integration
 def test_a_lone_process_is_one_stage_of_one_pipeline(tmp_path: Path) -> None:
     assert finish(start(tmp_path, COLLECTIVES_SCRIPT)) == (0, "")
@@ -175,6 +177,7 @@ def test_a_lone_process_is_one_stage_of_one_pipeline(tmp_path: Path) -> None:
     assert alone["mpi"] is False and "comm" not in alone
 
 
+@thorough
 @pytest.mark.integration
 def test_missing_ranks_are_named_with_their_hosts(tmp_path: Path) -> None:
     code = """
@@ -194,6 +197,7 @@ def test_missing_ranks_are_named_with_their_hosts(tmp_path: Path) -> None:
     assert "PeerLost: ranks 2, 3 (w0, w1) have not joined after 2 s" in results[0][1]
 
 
+@thorough
 @pytest.mark.integration
 def test_rank_zero_missing_is_named_too(tmp_path: Path) -> None:
     code = """
@@ -246,6 +250,7 @@ def test_the_wrong_number_of_processes_is_one_line_with_the_layouts_that_fit(tmp
         assert "local_2x1" in errors and errors.count("\n") == 1
 
 
+@thorough
 @pytest.mark.integration
 def test_failing_mpi_rank_aborts_the_others(tmp_path: Path) -> None:
     code = """
@@ -386,6 +391,7 @@ def test_under_heturun_rank_zero_publishes_where_it_listens(tmp_path: Path, addr
     assert json.loads((tmp_path / "store").read_text())[0] == address
 
 
+@thorough
 @pytest.mark.integration
 def test_unpublished_rank_zero_address_is_a_secondary_failure(tmp_path: Path) -> None:
     job = start(tmp_path, FILES, **heturun_environment(2), HETURUN_ADDRESS="127.0.0.1", SECONDS="1")

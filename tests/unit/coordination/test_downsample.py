@@ -33,6 +33,7 @@ def long_job(*, stops: int, updates: int, spans: int) -> dict[str, Any]:
     }
 
 
+@pytest.mark.thorough_except("*-long3")
 @pytest.mark.parametrize(
     "long",
     [

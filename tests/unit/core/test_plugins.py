@@ -24,6 +24,7 @@ from pipeline.schedules.orders import schedule_of
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from pipeline.sync.registry import is_elastic
+from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, heturun
 
 pytestmark = pytest.mark.forkable
@@ -46,6 +47,7 @@ def write(text: str, name: str = "mine.py") -> None:
     Path(name).write_text(HEAD + text)
 
 
+@thorough
 @pytest.mark.integration
 def test_example_plugins_train_end_to_end(folder: Path) -> None:
     own = {"--model": "net", "--dataset": "spirals", "--pipeline": "deep", "--sync": "HalfWay"}

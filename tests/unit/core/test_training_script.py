@@ -16,7 +16,7 @@ from pipeline.cli import split_layout_flags
 from pipeline.core.options.flags import option
 from pipeline.core.training_script import find_training_script, script_task
 from pipeline.errors import UserError
-from tests.conftest import ROOT
+from tests.conftest import ROOT, thorough
 
 SIMULATED = ["--placement", "2x1", "--emulate", "10,20", "--batch-size", "8", "--max-steps", "4"]
 
@@ -113,6 +113,7 @@ def test_simulate_explains_why_it_refuses_a_script(
     assert message in line
 
 
+@thorough
 @pytest.mark.integration
 def test_dry_run_checks_the_memory_of_a_renamed_copy(capfd: pytest.CaptureFixture[str]) -> None:
     options = ["--placement", "2x1", "--dataset", "synthetic", "--model", "resnet20", "--image-size", "8"]

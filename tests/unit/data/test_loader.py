@@ -23,7 +23,7 @@ from torch import Tensor
 from pipeline.data.loader import Key, MicrobatchFeed, can_use_shared_memory
 from pipeline.data.sampler import TrainSampler, ValidationSampler, epoch_order, shard
 from pipeline.errors import SampleReadError, UserError
-from tests.conftest import ROOT
+from tests.conftest import ROOT, thorough
 
 
 @st.composite
@@ -339,6 +339,7 @@ if __name__ == "__main__":
 """
 
 
+@thorough
 @pytest.mark.integration
 @pytest.mark.skipif(os.geteuid() != 0, reason="a small /dev/shm needs root")
 def test_feed_works_with_shared_memory_smaller_than_a_microbatch() -> None:
@@ -369,6 +370,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.thorough_except("locked and unheard")
 @pytest.mark.integration
 @pytest.mark.parametrize("state", ["", "locked", "locked and unheard"])
 def test_killed_worker_raises_instead_of_hanging(state: str) -> None:

@@ -20,6 +20,7 @@ from pipeline.data.sampler import TrainSampler, ValidationSampler
 from pipeline.datasets.nlp.bert_shards import IGNORE, KEYS, Shards, WikiInputs
 from pipeline.datasets.synthetic import CLS, FIRST_WORD, MASK, SEP
 from pipeline.errors import UserError
+from tests.conftest import thorough
 
 LENGTH, PREDICTIONS, VOCABULARY = 16, 4, 100
 TYPES = {"input_ids": "i4", "input_mask": "i1", "segment_ids": "i1", "next_sentence_labels": "i1"}
@@ -127,6 +128,7 @@ def test_open_files_are_kept_in_a_bounded_lru_cache(folder: Path) -> None:
     assert not pickle.loads(pickle.dumps(shards))._handles
 
 
+@thorough
 def test_threads_share_open_files(folder: Path) -> None:
     """A file is evicted from the cache of open files only while no thread reads it."""
     inputs = WikiInputs(Shards(sorted(folder.glob("*.hdf5")), open_files=1))

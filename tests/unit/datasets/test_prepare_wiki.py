@@ -29,7 +29,7 @@ from pipeline.datasets.nlp.prepare_wiki import Job, losses, main, prepare, speci
 from pipeline.datasets.nlp.sentence_splitter import articles, sentences
 from pipeline.datasets.nlp.wordpiece import SPECIAL, read_vocabulary, tokenizer_for, train_vocabulary
 from pipeline.errors import UserError
-from tests.conftest import ROOT, shared_data
+from tests.conftest import ROOT, shared_data, thorough
 
 TEXT = "the cat dog bird river town was saw left and found small old red near under over many few great"
 WORDS = TEXT.split()
@@ -503,6 +503,7 @@ def test_user_error_in_a_worker_process_reaches_the_caller(vocab: Path, tmp_path
         prepare([path], tmp_path / "out", job, vocab=vocab, processes=2, console=QUIET)
 
 
+@thorough
 @pytest.mark.integration
 def test_command_line_prepares_real_text_with_the_expected_masking_rate(tmp_path: Path) -> None:
     source = shared_data("wiki") / "wiki.test.raw"

@@ -318,14 +318,11 @@ def job(placement, *options, launcher="local", launcher_options=()):
     return heturun("-w", str(stages * pipelines), "--launcher", launcher, *launcher_options, *script, cwd=Path.cwd())
 
 
+@thorough
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("launcher", "placement", "options"),
-    [
-        ("threads", "2x2", ()),
-        pytest.param("local", "2x1", ("--workers", "2"), marks=thorough),
-        pytest.param("local", "2x2", ("--preduce",), marks=thorough),
-    ],
+    [("threads", "2x2", ()), ("local", "2x1", ("--workers", "2")), ("local", "2x2", ("--preduce",))],
 )
 def test_perfect_model_has_full_accuracy_on_randomly_generated_samples(launcher, placement, options):
     write("random_split(Turned(), [128, 32])")

@@ -98,6 +98,7 @@ def test_scale_compresses_time() -> None:
     assert shipped("bad_worker:scale=60").factor(place(3), 11.0) == 3.04 != shipped("bad_worker").factor(place(3), 11.0)
 
 
+@thorough
 def test_noisy_neighbours_are_mostly_absent_and_depend_on_the_seed() -> None:
     found = [factors(shipped("neighbours"), pipeline, hours=48) for pipeline in range(4)]
     alone = mean(factor == 1.0 for each in found for factor in each)
@@ -105,6 +106,7 @@ def test_noisy_neighbours_are_mostly_absent_and_depend_on_the_seed() -> None:
     assert found[0] != factors(shipped("neighbours", seed=1), 0, hours=48)
 
 
+@thorough
 def test_a_link_flaps_for_a_twentieth_of_the_time() -> None:
     profile = shipped("flapping")
     rates = [profile.bandwidth(place(0), place(0, 1), at_s / 2) or 0.0 for at_s in range(2 * 24 * 3600)]

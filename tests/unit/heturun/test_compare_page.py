@@ -15,6 +15,7 @@ from heturun.compare.results import Comparison, Trial
 from heturun.compare.storage import read_comparison, save_comparison, write_report
 from heturun.compare.table import aggregate_results
 from heturun.compare.variants import Variant
+from tests.conftest import thorough
 from tests.unit.heturun.test_compare import SLOW, A, B, line, result
 from tests.unit.report.test_summary import colours
 
@@ -79,6 +80,7 @@ def test_several_comparisons_share_a_page(tmp_path: Path) -> None:
     }
 
 
+@thorough
 @pytest.mark.integration
 @pytest.mark.skipif(BROWSER is None, reason="no browser here (apt-get install chromium)")
 def test_browser_renders_the_page_and_its_charts(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from heturun.launch.console import PLAIN_EVERY_S, PlainLines
 from heturun.launch.events import ProgressUpdate
 from heturun.launch.nonblocking_writer import Backlog, NonBlockingWriter
 from pipeline.cluster.channel import ControlMessage
+from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, clean_environment, job, program
 
 TIMEOUT_S = 20.0
@@ -142,6 +143,7 @@ def test_unwritable_stdout_does_not_end_the_job(how: str, tmp_path: Path) -> Non
     assert logs == ["err 0", "err 1", "out 0", "out 1"]
 
 
+@thorough
 @pytest.mark.integration
 def test_unread_pipe_does_not_block_the_job_and_the_log_stays_complete(tmp_path: Path) -> None:
     through, logs = tmp_path / "through", tmp_path / "logs"
@@ -158,6 +160,7 @@ def test_unread_pipe_does_not_block_the_job_and_the_log_stays_complete(tmp_path:
     assert len((logs / "rank0-localhost-stage0-pipeline0.log").read_text().splitlines()) == 120_001
 
 
+@thorough
 @pytest.mark.integration
 def test_resumed_launcher_reads_pending_agent_messages_before_deciding(tmp_path: Path) -> None:
     ready, go = tmp_path / "ready", tmp_path / "go"

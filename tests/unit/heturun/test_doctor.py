@@ -19,6 +19,7 @@ from heturun.doctor.link_benchmark import LinkSpeed, Responder, measure, rounds
 from heturun.doctor.probe import run_ranks
 from heturun.doctor.runner import HostReport, LinkResult, NcclResult, check_nccl
 from heturun.launch.cluster_config import GpuSpec, Node
+from tests.conftest import thorough
 from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.netns import two_hosts
 
@@ -153,6 +154,7 @@ def test_nccl_is_tested_within_each_host_and_then_between_those_that_pass() -> N
     assert "2 GPU(s) of w2 failed: not finished" in lines[2].text
 
 
+@thorough
 @pytest.mark.integration
 def test_a_real_nccl_rank_that_finds_no_gpu_reports_why() -> None:
     error = run_ranks([0], size=1, init_method=None, env={"CUDA_VISIBLE_DEVICES": ""}, timeout_s=100)

@@ -65,6 +65,7 @@ sys.exit(int(sys.argv[1]))
 """
 
 
+@pytest.mark.thorough_except("words0-*", "words3-*")
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("words", "restarts", "text"),

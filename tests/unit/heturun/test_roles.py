@@ -23,6 +23,7 @@ from heturun.launch.supervisor.elastic_policy import (
 from heturun.launch.supervisor.root_cause import SETTLE_S, RootCause
 from pipeline.cluster.launcher_client import SERVER_LOST, SERVER_RETURNED
 from pipeline.errors import UserError
+from tests.conftest import thorough
 from tests.helpers.heturun_jobs import MARKER, clean_environment, job, program, with_roles
 from tests.helpers.netns import two_hosts
 
@@ -218,6 +219,7 @@ def test_restartable_helper_restarts_and_the_job_continues() -> None:
     assert f"heturun: toy1 (localhost) {killed}; it starts again (1 of 2 restarts)" in running.lines
 
 
+@thorough
 @pytest.mark.integration
 def test_helpers_run_on_several_hosts_and_end_there(tmp_path: Path) -> None:
     (tmp_path / "two.yml").write_text("nodes: [{host: w0, workers: 1, chief: true}, {host: w1, workers: 1}]")

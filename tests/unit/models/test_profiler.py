@@ -212,6 +212,7 @@ def test_heturun_profile_writes_a_valid_profile_without_training(tmp_path: Path)
     assert [path.name for path in tmp_path.iterdir()] == ["p.json"]  # nothing was trained
 
 
+@thorough
 @pytest.mark.integration
 def test_heturun_profile_rejects_the_thread_launcher(tmp_path: Path) -> None:
     """Otherwise the single process waits for the other workers until it times out."""
@@ -488,6 +489,7 @@ def test_memory_estimate_is_within_five_percent_of_the_measured_peak(job: dict[s
     assert found["told"] == pytest.approx(found["needed"], rel=0.05), found
 
 
+@pytest.mark.thorough_except("bert-*")
 @pytest.mark.parametrize(
     ("name", "options"),
     [

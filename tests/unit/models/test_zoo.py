@@ -86,6 +86,7 @@ def num_weights(block: Block) -> int:
     return sum(parameter.numel() for parameter in block.build().parameters())
 
 
+@pytest.mark.thorough_except("resnet20", "choco-resnet20", "vgg11", "alexnet", "densenet-bc-100-12")
 @pytest.mark.parametrize("name", PARAMETERS)
 def test_parameter_count_matches_the_reference_implementation(name: str) -> None:
     ten, hundred = (make_model(name, num_classes=classes).blocks for classes in (10, 100))
@@ -267,6 +268,7 @@ def test_weights_have_torchvisions_names(kind: str) -> None:
 # ---------------------------------------------------------------- partitioned training
 
 
+@pytest.mark.thorough_except("resnet8", "wrn-10-2 with dropout", "densenet-bc-16-4 again*")
 @pytest.mark.parametrize("kind", SMALL)
 def test_stages_under_pipedream_equal_plain_training_bit_for_bit(kind: str) -> None:
     model = small(kind)

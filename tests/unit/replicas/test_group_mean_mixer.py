@@ -110,6 +110,7 @@ def count_calls(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str) -> list[
 MATCHED = {"sync": "adpsgd", "adpsgd_matching": "sync"}  # averages as partial reduce does, in groups that repeat
 
 
+@pytest.mark.thorough_except("in place")
 @on_linux
 @pytest.mark.parametrize(
     "options",

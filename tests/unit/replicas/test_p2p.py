@@ -697,6 +697,7 @@ def average_until_broken(p2p: TcpCommunicator, members: Sequence[int], size: int
     raise AssertionError
 
 
+@pytest.mark.thorough_except("1")
 @pytest.mark.integration
 @pytest.mark.parametrize("others", [1, 2])
 def test_survivors_detect_a_killed_member_immediately(others: int) -> None:

@@ -142,6 +142,7 @@ def test_all_reduce_between_processes_equals_a_plain_loop(tmp_path, stages):
     assert_same(weights, plain_loop(*samples())[0])
 
 
+@thorough
 @pytest.mark.integration
 def test_all_reduce_does_not_depend_on_the_launcher(tmp_path):
     """Stale weights across epochs, dropout, BatchNorm, accumulation, and an epoch that ends with 5 samples."""

@@ -264,13 +264,14 @@ NCCL = ("--replica-transport", "nccl")
 FALLBACK = "falling back to TCP"
 
 
+@thorough
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("shape", "flags"),
     [
         ("2x2", "--sync local_sgd --local-steps 1"),
         *(
-            pytest.param("1x4", f"--sync {sync}", marks=thorough)
+            ("1x4", f"--sync {sync}")
             for sync in ("d_psgd --topology ring", "sgp", "dcd_psgd", "deep_squeeze", "motef", "d_psgd --team 2")
         ),
     ],

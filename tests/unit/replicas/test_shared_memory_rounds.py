@@ -29,6 +29,7 @@ from pipeline.replicas.shm import outbox as outbox_module
 from pipeline.replicas.shm.carrier import SharedMemoryCarrier
 from pipeline.transport import shared_memory
 from pipeline.transport.shared_memory import Handle, Segment, SharedMemoryUnavailable
+from tests.conftest import thorough
 from tests.helpers.tiny_task import ROOT
 from tests.unit.replicas.test_p2p import (
     KEY,
@@ -405,6 +406,7 @@ def test_process_that_is_killed_while_it_writes_breaks_the_round_and_leaves_noth
         assert not {str(entry.inode()) for entry in os.scandir("/dev/shm")}.intersection(theirs)
 
 
+@thorough
 @pytest.mark.integration
 def test_process_that_is_frozen_while_it_reads_undoes_the_mean_when_it_thaws() -> None:
     with communicators(3, timeout_s=2 * PATIENCE_S) as (p2p, _, third):

@@ -19,6 +19,7 @@ from pipeline.report.log_format import add_sums, io_line, speed_line, training_l
 from pipeline.report.metrics_logger import Losses, MetricsLogger, Window, WindowValues, run_name
 from pipeline.report.training_log import mixed_since
 from pipeline.report.writers import JsonLines, TensorBoard
+from tests.conftest import thorough
 from tests.helpers.log_capture import logged_lines
 
 pytestmark = pytest.mark.forkable
@@ -294,6 +295,7 @@ def test_run_name_defaults_to_the_timestamp() -> None:
     assert run_name("mine", now=datetime(2024, 1, 2, 3, 4, 5)) == "mine"
 
 
+@thorough
 @pytest.mark.integration
 def test_tensorboard_is_imported_only_when_it_is_used() -> None:
     code = "import sys, pipeline.report.metrics_logger; print('tensorboard' in sys.modules)"

@@ -54,6 +54,7 @@ def duration(name, shape, feed):
     return max(span.end for span in spans)
 
 
+@pytest.mark.thorough_except("*-all")
 @pytest.mark.parametrize("ties", ["none", "ends", "all"])
 @pytest.mark.parametrize("name", KINDS)
 def test_programs_finish_when_sends_block(name, ties):

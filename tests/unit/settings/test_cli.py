@@ -20,6 +20,7 @@ from pipeline.errors import UserError
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.settings import FLAGS, Settings, default_settings, option
 from pipeline.sync.config import GossipConfig
+from tests.conftest import thorough
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -313,6 +314,7 @@ def test_pause_gc_suspends_collection_until_arguments_are_parsed() -> None:
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
+@thorough
 @pytest.mark.integration
 def test_startup_objects_are_frozen_out_of_gc_during_training(tmp_path: Path) -> None:
     """A full collection over all imported objects takes about 60 ms, during which the other workers wait."""
@@ -339,6 +341,7 @@ def test_startup_objects_are_frozen_out_of_gc_during_training(tmp_path: Path) ->
     assert counts and max(counts[-2:]) < 20_000, done.stdout + done.stderr
 
 
+@thorough
 @pytest.mark.integration
 def test_objects_are_frozen_out_of_gc_before_exit(tmp_path: Path) -> None:
     """With 32 workers in one process, the collections at interpreter exit would take seconds."""

@@ -28,7 +28,8 @@ from pipeline.sync.timing import Timing
 from tests.conftest import thorough
 
 
-@pytest.mark.parametrize("part", [0, *(pytest.param(part, marks=thorough) for part in range(1, 6))])
+@thorough
+@pytest.mark.parametrize("part", range(6))
 def test_random_jobs_keep_all_invariants(part: int) -> None:
     """Checks fifty jobs per part; `make search` checks ten thousand."""
     for seed in range(part * 50, part * 50 + 50):
@@ -232,6 +233,7 @@ def test_case_round_trips_through_text() -> None:
         json.loads(case.text())
 
 
+@thorough
 def test_stages_that_keep_replicas_waiting_never_deadlock() -> None:
     """Every stage has to hold some replicas until others arrive, while notifications are delayed."""
     slow = ("slow:pipeline=0,factor=2", "slow:pipeline=1,factor=5", "random:probability=0.3,seconds=0.01")
@@ -258,6 +260,7 @@ def without_weights(case: Case, **more: Any) -> Case:
     return replace(case, job=replace(case.job, numbers=Weightless, **more))
 
 
+@pytest.mark.thorough_except("preduce", "adpsgd", "hetpipe", "choco", "allreduce", "powersgd")
 @pytest.mark.parametrize("sync", ALL_SYNCS)
 def test_a_stage_may_have_no_weights(sync: str) -> None:
     faults = (Fault(0.03, "killed", 1, 1, 0.01),)

@@ -92,6 +92,7 @@ def test_partial_reduce_hands_a_slow_replica_less_to_do() -> None:
     assert sum(batches) == 4 * 60 and batches[3] == pytest.approx(batches[0] / 3, rel=0.15)
 
 
+@pytest.mark.thorough_except("preduce")
 @pytest.mark.parametrize("sync", ["preduce", "adpsgd", "d_psgd", "hetpipe"])
 def test_pipelines_that_leave_and_come_back_do_less(sync: str) -> None:
     """Two of four are away for two thirds of the time."""

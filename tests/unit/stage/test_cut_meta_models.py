@@ -30,6 +30,7 @@ def same_dropout(source, target):
         vars(ours).update({name: vars(theirs)[name] for name in ("p", "dropout") if name in vars(theirs)})
 
 
+@pytest.mark.thorough_except("llama")
 @pytest.mark.parametrize("name", ["llama", "gpt2", "t5", "bert"])
 def test_training_equals_that_of_the_model_with_weights(name, tmp_path):
     model, batches, job = make_job(name, "1f1b")

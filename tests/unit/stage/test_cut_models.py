@@ -60,6 +60,7 @@ def assert_trained_like(state, reference):
     torch.testing.assert_close(state, {name: expected[name] for name in state}, rtol=1e-4, atol=2e-5)
 
 
+@pytest.mark.thorough_except("gpt2-*", "unet-*", "llama+lora-*", "loose_state-*", "repeated_layers-*")
 @pytest.mark.parametrize(
     ("name", "options"),
     [

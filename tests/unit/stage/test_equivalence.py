@@ -102,6 +102,7 @@ def test_a_tied_bert_whose_workers_hold_several_stages_equals_the_unsplit_one(
     assert_equal(state, Unsplit(job).train(), tolerance=1e-5)
 
 
+@pytest.mark.thorough_except("3-*")
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("batchnorm", [False, True])
 @pytest.mark.parametrize("stages", STAGES)
@@ -135,6 +136,7 @@ def test_accumulation_over_batches_is_one_bigger_batch() -> None:
     assert_equal(state, Unsplit(job).train(), tolerance=0)
 
 
+@pytest.mark.thorough_except("3-*")
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b", "pipedream"])
 @pytest.mark.parametrize("stages", STAGES)

@@ -142,6 +142,7 @@ def test_pipelined_bf16_equals_unsplit_bf16_bit_for_bit(stages: int, schedule: s
     )
 
 
+@pytest.mark.thorough_except("3-*")
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("schedule", SCHEDULES)
 @pytest.mark.parametrize("stages", [1, 3])
@@ -209,6 +210,7 @@ def test_deferred_statistics_are_kept_when_an_update_is_skipped() -> None:
     assert not any("_sum" in name or "_count" in name for name in state)
 
 
+@pytest.mark.thorough_except("3-pipedream")
 @pytest.mark.parametrize("schedule", ["1f1b", "pipedream"])
 @pytest.mark.parametrize("stages", [1, 3])
 def test_channels_last_computes_the_same(stages: int, schedule: str) -> None:
@@ -272,6 +274,7 @@ def compiler() -> Any:
     torch._dynamo.reset()
 
 
+@pytest.mark.thorough_except("pipedream")
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_compiled_stages_swap_weights_without_compiling_again(schedule: str, compiler: Any) -> None:
     options = StageOptions(compile=True, compile_backend="aot_eager")

@@ -284,6 +284,7 @@ def test_shared_parameters_are_found_in_lists_of_modules_and_factories(name):
     assert_equal(weights, plain_loop("three_users"), tolerance=1e-5)
 
 
+@pytest.mark.thorough_except("*-True")
 @pytest.mark.parametrize("recompute", [False, True])
 @pytest.mark.parametrize("name", ["three_users", "crossing", "in_place"])
 @pytest.mark.parametrize(

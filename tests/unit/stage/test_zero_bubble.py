@@ -102,10 +102,8 @@ def test_awkward_blocks_equal_unsplit_training(reentrant, each):
     assert_equal(state, under_1f1b(job), tolerance=1e-6)
 
 
-QUICK = ("gpt2", "t5", "albert", "unet", "repeated_layers", "custom_function", "checkpointed")
-
-
-@pytest.mark.parametrize("name", [name if name in QUICK else pytest.param(name, marks=thorough) for name in FAMILIES])
+@pytest.mark.thorough_except("gpt2", "repeated_layers", "custom_function", "unet", "checkpointed")
+@pytest.mark.parametrize("name", FAMILIES)
 def test_a_cut_model_gets_the_gradients_of_1f1b(name):
     """After one update, the momentum is the gradient."""
     job = replace(make_job(name, "zb-h1", dropout=True)[2], microbatches=3, batches=1)

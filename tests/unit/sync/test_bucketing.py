@@ -16,7 +16,6 @@ from pipeline.sync.compression.per_parameter import PerParameterCodec, buckets
 from pipeline.sync.compression.sign import ScaledSign
 from pipeline.sync.protocol import Part
 from pipeline.sync.registry import BUCKETING, SYNCHRONISERS
-from tests.conftest import thorough
 from tests.helpers.threaded_jobs import train_here
 from tests.integration.test_jobs import final
 
@@ -47,13 +46,8 @@ def test_non_finite_value_in_a_bucket_is_reported_by_parameter_name() -> None:
         PerParameterCodec(ScaledSign(), x, buckets(PARTS, least=99)).encode(x)
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        name if name in ("ef_sgd", "parallel_choco", "local_sign_sgd") else pytest.param(name, marks=thorough)
-        for name in BUCKETING
-    ],
-)
+@pytest.mark.thorough_except("ef_sgd")
+@pytest.mark.parametrize("name", BUCKETING)
 def test_bucketing_changes_the_result_and_resumes_bitwise(tmp_path: Path, name: str) -> None:
     options: dict[str, Any] = {"sync": name, "compressor": COMPRESSORS.get(name), "task": {"train_size": 160}}
     options |= {"pipelines": 2, "epochs": 1, "validate_every": 0, "checkpoint_every": 5}

@@ -335,6 +335,7 @@ def test_job_survives_a_killed_and_restarted_pipeline(tmp_path: Path) -> None:
         check_state_transfers(job)
 
 
+@thorough
 @pytest.mark.integration
 def test_job_keeps_replicas_equal_sends_fewer_bytes_and_resumes(tmp_path: Path) -> None:
     options: dict[str, Any] = {"task": {"train_size": 160}, "batch_size": 4, "sync": "ef_sgd", "consensus_every": 1}

@@ -25,6 +25,7 @@ from pipeline.sync.decentralized.deep_squeeze import DeepSqueeze, cautious_steps
 from pipeline.sync.decentralized.ecd_psgd import EcdPsgd
 from pipeline.sync.decentralized.neighbor_estimates import FULL_EVERY, NeighbourEstimates
 from pipeline.sync.registry import GOSSIPING
+from tests.conftest import thorough
 from tests.helpers.reference_algorithms import (
     COMPRESSORS,
     RATE,
@@ -109,6 +110,7 @@ def test_fifty_steps_of_d2_match_the_reference() -> None:
     assert np.abs(x - start()).max() > 0.1, "it has learnt something"
 
 
+@pytest.mark.thorough_except("d2")
 @pytest.mark.parametrize("name", EXACT)
 def test_replicas_converge_to_their_mean(name: str) -> None:
     """Without compression, whose error would shift the mean."""
@@ -124,6 +126,7 @@ def test_survivors_restart_after_losing_a_neighbour(name: str) -> None:
     test_gossip.test_survivors_restart_on_the_smaller_ring(name)
 
 
+@pytest.mark.thorough_except("bf16-*")
 @pytest.mark.parametrize(("compressor", "expected"), [("none", 1.0), ("bf16", 1.0), ("sign", 0.01)])
 def test_deep_squeeze_compression_error_barely_moves_the_weights(compressor: str, expected: float) -> None:
     """Compression error perturbs even replicas that agree and do not train."""
@@ -165,6 +168,7 @@ def test_ecd_psgd_periodically_makes_neighbour_estimates_exact() -> None:
     assert errors[FULL_EVERY + 2] < 1e-12 < errors[FULL_EVERY]
 
 
+@thorough
 def test_periodic_refresh_sends_the_estimates_and_does_not_reset_them() -> None:
     """Resetting the estimates to the weights would undo the consensus that CHOCO has reached."""
     (matrix,), rng = read_topology("ring").of(3), torch.Generator().manual_seed(0)

@@ -112,6 +112,7 @@ def test_staleness_stays_within_the_papers_bound(part: int) -> None:
         assert max(found) <= Waves(stages=stages, length=length, staleness=allowed).bound, seed
 
 
+@thorough
 def test_random_interleavings_respect_the_bound_and_most_reach_it() -> None:
     """No time, network or failures are modelled; half use --overlap-sync. `make search` runs 100,000 cases."""
     jobs = [random_staleness_case(seed) for seed in range(1000)]

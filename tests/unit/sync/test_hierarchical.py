@@ -94,6 +94,7 @@ def test_team_members_get_the_same_batch_indices() -> None:
     ]
 
 
+@thorough
 @pytest.mark.integration
 def test_job_of_teams_equals_job_of_single_workers(tmp_path: Path) -> None:
     """The single workers have twice the batch size; each team, like each single worker, has its own data shard."""

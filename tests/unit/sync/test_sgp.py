@@ -12,6 +12,7 @@ import torch
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
+from tests.conftest import thorough
 from tests.helpers.reference_algorithms import RATE, REPLICAS, Rows, Trained, gradients, make_replicas, start
 from tests.integration.test_elastic import summary
 from tests.integration.test_jobs import heturun
@@ -137,6 +138,7 @@ def test_graph_that_is_not_strongly_connected_is_rejected(tmp_path: Path) -> Non
     assert str(error.value) == f"--topology {file}: pipelines 0 and 2 are not connected in both directions"
 
 
+@thorough
 @pytest.mark.integration
 def test_osgp_job_overlaps_pushes_with_updates(tmp_path: Path) -> None:
     """The push-sum weight w does not stay 1 on this graph; there are two updates per push."""

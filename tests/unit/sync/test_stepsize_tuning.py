@@ -24,6 +24,7 @@ from pipeline.sync.decentralized.stepsize_tuning import (
     proven_stepsize,
     spectrum,
 )
+from tests.conftest import thorough
 from tests.helpers.reference_algorithms import COMPRESSORS, ring
 from tests.helpers.sync_harness import Replicas
 
@@ -91,6 +92,7 @@ def test_default_step_size_reduces_the_consensus_distance(compressor: str) -> No
     assert found[-1] < 0.6 and max(found) < 1.1
 
 
+@thorough
 def test_auto_picks_the_best_step_size_on_all_replicas() -> None:
     found = distances_by_stepsize(lambda g: choco(g, "top-k:0.01"), 4)
     best = best_stepsize(found)

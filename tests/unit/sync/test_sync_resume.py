@@ -43,6 +43,7 @@ SINGLE_PIPELINE = ("dist_async", "hetpipe")  # with several pipelines, the order
 REPEATABLE = [name for name in SYNCHRONISERS if name != "preduce"]  # preduce's groups depend on timing
 
 
+@pytest.mark.thorough_except("allreduce", "local_sgd", "ef_sgd", "hetpipe", "parallel_choco")
 @pytest.mark.parametrize("name", REPEATABLE)
 def test_resumed_run_equals_the_uninterrupted_run(tmp_path: Path, name: str) -> None:
     pipelines = 1 if name in SINGLE_PIPELINE else 2

@@ -23,12 +23,15 @@ def train(folder: Path, name: str, *, samples: int, **more: Any) -> None:
     train_here(folder, pipelines=PIPELINES, task={"train_size": samples}, **options, **more)
 
 
+@pytest.mark.thorough_except(
+    "allreduce-two-*", "preduce-two-*", "adpsgd-two-*", "local_sgd-two-*", "hetpipe-two-*", "parallel_choco-two-*"
+)
 @pytest.mark.parametrize(
     "samples",
     [
         pytest.param(6 * BATCH, id="two-left-over"),
-        pytest.param(5 * BATCH, id="one-left-over", marks=thorough),
-        pytest.param(6 * BATCH + 4, id="two-and-a-half-left-over", marks=thorough),
+        pytest.param(5 * BATCH, id="one-left-over"),
+        pytest.param(6 * BATCH + 4, id="two-and-a-half-left-over"),
     ],
 )
 @pytest.mark.parametrize("name", SYNCHRONISERS)

@@ -42,6 +42,7 @@ def plain_weights(x, labels, schedule, max_norm):
     return dict(model.state_dict())
 
 
+@pytest.mark.thorough_except("*-1-allreduce", "2bw-0.3-2-*")
 @pytest.mark.parametrize(
     ("schedule", "max_norm", "pipelines", "sync"),
     [
@@ -61,6 +62,7 @@ def test_a_run_that_drains_after_every_epoch_equals_the_plain_loop(tmp_path, sch
     torch.testing.assert_close(weights, plain_weights(x, labels, schedule, max_norm), rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.thorough_except("preduce")
 @pytest.mark.parametrize("sync", ["d_psgd", "preduce", "adpsgd", "dist_async"])
 def test_2bw_holds_two_versions_while_replicas_mix_their_weights(tmp_path, sync):
     values = {"pipeline": "2bw", "microbatches": 2, "partition": "4,4", "clip_grad_norm": 0.5, "epochs": 1}

@@ -72,6 +72,7 @@ def validations(folder: Path) -> list[Any]:
     return list(json.loads((folder / "out" / "summary.json").read_text())["validations"])
 
 
+@pytest.mark.thorough_except("update")
 @pytest.mark.parametrize("during", ["update", "evaluate"])
 def test_a_signalled_run_saves_restores_the_handler_and_resumes_bit_for_bit(
     tmp_path: Path, users_handler: Callable[..., None], during: str

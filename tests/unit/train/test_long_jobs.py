@@ -120,6 +120,7 @@ def test_a_buffer_that_diverges_is_not_checkpointed_but_the_final_weights_are_re
 # --- repeated commands
 
 
+@pytest.mark.thorough_except("there")
 @pytest.mark.parametrize("old", ["there", "deleted", "a checkpoint"])
 def test_a_requeued_job_continues_in_its_new_directory(old, capsys):
     fit(epochs=1, checkpoint="old")
@@ -139,6 +140,7 @@ def test_a_run_that_alternates_between_two_directories_takes_the_further_one(cap
         assert f"resumed from {old}/step-{4 * (epochs - 1):08d} " in printed(capsys)
 
 
+@thorough
 def test_a_roll_back_is_made_once_for_each_choice_of_options(capsys):
     fit(checkpoint="ck", optimizer="sgd")
     command = {"resume": "ck/step-00000004", "checkpoint": "ck", "optimizer": "sgd", "keep": 9}
@@ -157,8 +159,9 @@ DAMAGES = {
 }
 
 
+@pytest.mark.thorough_except("*12, 8*tensors cut")
 @pytest.mark.parametrize("damage", DAMAGES)
-@pytest.mark.parametrize("damaged", [pytest.param([12], marks=thorough), [12, 8]], ids=str)
+@pytest.mark.parametrize("damaged", [[12], [12, 8]], ids=str)
 def test_a_bare_resume_falls_back_from_damaged_checkpoints_and_sets_them_aside(damage, damaged, capsys):
     whole = fit(checkpoint="ck")
     for step in damaged:
@@ -220,6 +223,7 @@ def test_replicas_keep_their_part_of_a_spared_checkpoint_and_survive_its_damage(
 # --- other data
 
 
+@pytest.mark.thorough_except("labels")
 @pytest.mark.parametrize("other", [(X.flip(0), Y), (X, (Y + 1) % 3)], ids=["inputs", "labels"])
 def test_a_later_fit_resumes_only_on_the_same_data_and_a_new_process_warns(other, monkeypatch, capsys):
     command = {"checkpoint": "ck", "resume": ""}
@@ -311,8 +315,9 @@ def as_released(values):
     values["states"]["scheduler"] = {key: values["states"]["scheduler"][key] for key in ("update", "state")}
 
 
+@pytest.mark.thorough_except("False-one cycle")
 @pytest.mark.parametrize("name", SCHEDULERS)
-@pytest.mark.parametrize("released", [False, pytest.param(True, marks=thorough)])
+@pytest.mark.parametrize("released", [False, True])
 def test_a_scheduler_that_is_sized_for_fewer_pipelines_goes_on_at_the_position_in_the_data(name, released):
     model, optimizer, scheduler, _ = scheduled(name, 16)
     in_threads(model, (X, Y), UserOptimizer(model, optimizer, scheduler), epochs=4, max_steps=5, checkpoint="ck")
@@ -328,6 +333,7 @@ def test_a_scheduler_follows_more_epochs(name):
     assert rates_of(name, 32) == plain_rates(name, 32)[16:]
 
 
+@thorough
 @pytest.mark.parametrize("name", ["one cycle", "lambda"])
 def test_a_scheduler_of_a_fixed_size_keeps_its_steps_per_epoch(name):
     rates_of(name, 16, accumulate=2, max_steps=4)
@@ -338,6 +344,7 @@ def test_a_scheduler_of_a_fixed_size_keeps_its_steps_per_epoch(name):
     assert rates_of(name, 32, accumulate=2) == plain_rates(name, 32)[8::2]
 
 
+@thorough
 def test_the_run_says_where_a_scheduler_cannot_follow(capsys):
     rates_of("cosine", 8, epochs=1)
     rates_of("cosine", 8, epochs=2)
@@ -410,6 +417,7 @@ class Unstorable(Stateful):
         return {"at": self.at, "decoder": object()}
 
 
+@pytest.mark.thorough_except("Stream", "Stateful")
 @pytest.mark.parametrize("kind", [Stream, Stateful, Sticky, Sized, Inexact, Unstorable])
 def test_a_stream_resumes_bit_for_bit_and_from_its_state_if_that_is_exact(kind, monkeypatch):
     monkeypatch.setattr(streams, "BOOKMARK_SHARE", math.inf)

@@ -14,6 +14,7 @@ from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.train.lr.plateau import Plateau
 from pipeline.train.stateful import PlateauState, States
+from tests.conftest import thorough
 from tests.helpers.threaded_jobs import train_here
 from tests.integration.test_jobs import final
 
@@ -47,6 +48,7 @@ def final_tensors(folder: Path, **options: Any) -> list[torch.Tensor]:
     return [tensor for _, tensor in sorted(final(folder / "ck").items())]
 
 
+@pytest.mark.thorough_except("allreduce")
 @pytest.mark.parametrize("sync", ["allreduce", "parallel_choco"])
 def test_plateau_run_matches_the_equivalent_step_schedule_also_after_resume(tmp_path: Path, sync: str) -> None:
     known = final_tensors(tmp_path / "step", sync=sync, lr_schedule="step", lr_milestones=(3, 5))
@@ -56,6 +58,7 @@ def test_plateau_run_matches_the_equivalent_step_schedule_also_after_resume(tmp_
     assert not all(map(torch.equal, known, final_tensors(tmp_path / "patient", sync=sync, lr_schedule="plateau")))
 
 
+@thorough
 @pytest.mark.parametrize("sync", ["allreduce", "d_psgd"])
 def test_stages_without_the_loss_reduce_the_lr_at_the_same_update(tmp_path: Path, sync: str) -> None:
     def epochs(run: str, **more: Any) -> list[tuple[float, float]]:

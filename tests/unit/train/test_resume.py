@@ -32,8 +32,9 @@ SYNCHRONISERS: dict[str, dict[str, Any]] = {
 }
 
 
+@thorough
 @pytest.mark.integration
-@pytest.mark.parametrize("name", ["diloco", pytest.param("slowmo after initial steps", marks=thorough)])
+@pytest.mark.parametrize("name", ["diloco", "slowmo after initial steps"])
 def test_local_sgd_resumes_bit_for_bit_with_a_different_stage_count(tmp_path: Path, name: str) -> None:
     """Resumed at update 6, the run skips the warm start, averages at 9 with its momentum and uses new dropout masks."""
     options: dict[str, Any] = {"local_sgd": True, "local_steps": 3, "momentum": 0.0, **SYNCHRONISERS[name]}
@@ -54,6 +55,7 @@ def test_local_sgd_resumes_bit_for_bit_with_a_different_stage_count(tmp_path: Pa
     assert all(torch.equal(one[key], two[key]) for key in one)
 
 
+@thorough
 @pytest.mark.integration
 @pytest.mark.parametrize(
     "options",
@@ -61,8 +63,8 @@ def test_local_sgd_resumes_bit_for_bit_with_a_different_stage_count(tmp_path: Pa
         {"sync": "parallel_choco"},
         {"sync": "local_sgd", "local_steps": 2},
         pytest.param({"sync": "local_sgd", "local_steps": 3, "sync_momentum": "average"}, id="averaged momenta"),
-        pytest.param({"sync": "ef_sgd", "compressor": "sign"}, marks=thorough),
-        pytest.param({"sync": "d_psgd", "topology": "one-peer-exponential"}, marks=thorough),
+        {"sync": "ef_sgd", "compressor": "sign"},
+        {"sync": "d_psgd", "topology": "one-peer-exponential"},
     ],
     ids=lambda options: options["sync"],
 )

@@ -181,6 +181,7 @@ def test_an_optimiser_keeps_its_state_before_and_after_fit(tmp_path):
     assert_close(model.state_dict(), expected(one_cycle))
 
 
+@pytest.mark.thorough_except("one_cycle")
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_a_checkpoint_of_one_stage_resumes_on_two_stages_and_two_replicas(tmp_path, monkeypatch, recipe):
     first, second = Net(), Net()
@@ -292,6 +293,7 @@ def wrong(params):
 """
 
 
+@pytest.mark.thorough_except("by_name-*")
 @pytest.mark.parametrize(
     ("name", "options", "build"),
     [

@@ -43,6 +43,7 @@ def assert_unchanged(export):
     torch.testing.assert_close(load_file(export), initial, rtol=0, atol=1e-6)
 
 
+@pytest.mark.thorough_except("sgd", "adamw", "muon", "lamb")
 @pytest.mark.parametrize("options", ALONE, ids=named)
 def test_no_optimizer_or_schedule_moves_the_weights(tmp_path, options):
     run_here(tmp_path, learning_rate=0.0, export=str(tmp_path / "w"), **options)

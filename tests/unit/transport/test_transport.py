@@ -34,6 +34,7 @@ from pipeline.transport.protocol import (
     encode_layouts,
     layout_of,
 )
+from tests.conftest import thorough
 from tests.helpers.transport_worker import HOSTS, OF_ONE_BACKEND, STAGES, TOGETHER, World, run_scenarios
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -164,12 +165,14 @@ def test_contract_of_one_backend(outcomes: Any, scenario: str) -> None:
     test_contract(outcomes, OF_ONE_BACKEND[scenario], scenario)
 
 
+@thorough
 @pytest.mark.integration
 def test_killed_peer_is_detected_immediately_over_gloo(tmp_path: Path) -> None:
     run_world("gloo", tmp_path, "a_killed_peer_is_missed")
     assert json.loads((tmp_path / "0.json").read_text()) == {"a_killed_peer_is_missed": "passed"}
 
 
+@thorough
 @pytest.mark.integration
 def test_a_killed_peer_ends_an_mpi_world(tmp_path: Path) -> None:
     status, printed = run_world("mpi", tmp_path, "a_killed_peer_is_missed")
