@@ -199,9 +199,9 @@ def test_missing_command_is_a_one_line_error() -> None:
     assert "cannot start 'surely-no-such-program'" in done.stderr.splitlines()[-1]
 
 
-@pytest.mark.thorough_except("2-local", "15-mpi")
+@pytest.mark.thorough_except("SIGINT-local", "SIGTERM-mpi")
 @both_launchers
-@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM], ids=lambda each: each.name)
 def test_signal_ends_all_processes(launcher: str, signum: signal.Signals) -> None:
     with job("--launcher", launcher, "-w", "3", code=READY_AND_WAIT) as running:
         running.wait_for_lines("ready", 3)

@@ -278,8 +278,8 @@ time.sleep(300)
     ]
 
 
-@pytest.mark.thorough_except("ssh-2")
-@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.thorough_except("ssh-SIGINT")
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM], ids=lambda each: each.name)
 def test_a_signal_to_the_launcher_ends_both_hosts(launch: Launch, launcher: str, signum: signal.Signals) -> None:
     job = launch.start(launcher, "import time\nprint('UP', flush=True)\ntime.sleep(300)", layout="pair")
     read = launch.until(job, "UP", 2)
