@@ -206,6 +206,7 @@ sys.exit(7) if os.environ["RANK"] == "1" else time.sleep(600)
 """
 
 
+@thorough
 @pytest.mark.integration
 @pytest.mark.skipif(find("rsync") is None, reason="no `rsync` on this machine (apt-get install rsync)")
 def test_directory_is_synced_to_both_hosts_and_a_failed_worker_ends_the_job(tmp_path: Path) -> None:

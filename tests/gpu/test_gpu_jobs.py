@@ -24,7 +24,7 @@ def cpu_runs():
     return {}
 
 
-@pytest.mark.thorough_except("resnet 2x2", "resnet 2x2 --preduce", "bert 2x2", "fit 2x1 --gradient-checkpointing")
+@pytest.mark.thorough_except("resnet 2x2", "resnet 2x2 --preduce", "fit 2x1 --gradient-checkpointing")
 @pytest.mark.integration
 @pytest.mark.parametrize("job", JOBS, ids=lambda job: job.name)
 def test_a_job_on_gpus_has_the_losses_of_the_cpu(job, tmp_path, cpu_runs):
@@ -54,7 +54,7 @@ def per_update(tmp_path, *flags):
 MODEL_BYTES = 312_192
 
 
-@pytest.mark.thorough_except("-2-*")
+@thorough
 @pytest.mark.integration
 @pytest.mark.parametrize(
     "flags, most_waits, most_bytes",

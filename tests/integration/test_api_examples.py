@@ -91,6 +91,7 @@ def tiny_gpt2():
     return hf.GPT2LMHeadModel(hf.GPT2Config(vocab_size=16, bos_token_id=0, eos_token_id=0, **sizes))
 
 
+@pytest.mark.forkable(enabled=False)  # starts no script, so need not wait for the server
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_an_example_has_fewer_than_40_lines(example):
     assert len((ROOT / "examples" / f"{example}.py").read_text().splitlines()) < 40

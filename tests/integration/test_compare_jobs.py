@@ -154,6 +154,7 @@ def test_report_rejects_bad_inputs_in_one_line(folder: Path, words: list[str], s
     assert len(done.stderr.splitlines()) == 1
 
 
+@thorough
 def test_real_training_yields_all_metrics(tmp_path: Path) -> None:
     """Runs two emulated replicas under partial reduce, end to end."""
     done = heturun(

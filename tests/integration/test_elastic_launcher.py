@@ -636,6 +636,7 @@ def test_coordinator_is_not_started_unless_requested(tmp_path: Path) -> None:
     assert not list(tmp_path.glob("coord*"))
 
 
+@thorough
 @needs_mpi
 def test_killed_agent_drops_its_pipeline(folder: Path) -> None:
     code = f"{WORK}\nif rank == 2: os.kill(os.getppid(), 9)\nwait('lost 1 0' if pipeline == 0 else 'never')"

@@ -46,6 +46,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.thorough_except("mpi")
 @both_launchers
 def test_arguments_with_spaces_and_quotes_arrive_as_given(launcher: str) -> None:
     given = ["a b", "", "it's", '"', "$HOME", "*", "x;y", "été"]
@@ -100,6 +101,7 @@ def test_every_pipeline_is_an_mpi_world_whose_ranks_are_its_stages(folder: Path)
     ]
 
 
+@pytest.mark.thorough_except("local")
 @both_launchers
 def test_output_lines_stay_whole_and_are_prefixed(launcher: str) -> None:
     code = (

@@ -166,6 +166,7 @@ def test_a_launcher_that_gives_up_while_its_service_dials_leaves_nothing(site: S
     assert list((site.root / "tmp").iterdir()) == []
 
 
+@thorough
 def test_a_second_launcher_adopts_the_hosts_unless_it_has_another_model(site: Site) -> None:
     with site.members() as first:
         guest, number = site.join(), site.attempt(first)

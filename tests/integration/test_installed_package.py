@@ -157,6 +157,7 @@ def test_the_command_that_init_suggests_trains(installed: Installation, project:
     assert re.search(r"TRAIN loss \d+\.\d+", output) and "2 stage(s)" in output
 
 
+@thorough
 def test_prepare_wiki_writes_shards(installed: Installation, tmp_path: Path) -> None:
     article = "The cat sat on the mat. The dog ran to the park. A bird sang in the tree.\n\n"
     (tmp_path / "wiki.txt").write_text(article * 8)

@@ -74,7 +74,7 @@ def run(*faults: Fault, numbers: Any = CountingWeights, seed: int = 0, **more: A
     return done
 
 
-@pytest.mark.thorough_except("killed-*")
+@thorough
 @pytest.mark.parametrize(("kind", "late_s"), [("killed", 0.5 * SILENCE_S), ("frozen", 1.5 * SILENCE_S)])
 def test_server_failure_loses_no_push_and_delays_training_briefly(kind: Any, late_s: float) -> None:
     """Varies the failing server and the time of the failure."""

@@ -110,6 +110,7 @@ def test_without_their_package_old_names_and_transformers_work(their_directory: 
     python(code, tmp_path, ROOT)
 
 
+@thorough
 @pytest.mark.integration
 @pytest.mark.parametrize("first", ["import pipeline.datasets, datasets", "import datasets, pipeline.datasets"])
 def test_outside_the_checkout_their_package_is_untouched(first: str, their_directory: Path, tmp_path: Path) -> None:

@@ -299,6 +299,7 @@ def test_directory_without_a_trace_is_a_usage_error(tmp_path: Path, capsys: pyte
 # --- whole jobs
 
 
+@thorough
 def test_simulated_traces_can_be_compared_side_by_side(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folders = [tmp_path / "even", tmp_path / "slow"]
     for folder, hetero in zip(folders, ("0", "slow:stage=1,factor=2"), strict=True):

@@ -159,6 +159,7 @@ def test_bare_mpirun_splits_one_world_into_pipelines(tmp_path: Path) -> None:
     assert [each["comm"] for each in everyone] == [[0, 2, [0, 1]], [1, 2, [0, 1]], [0, 2, [2, 3]], [1, 2, [2, 3]]]
 
 
+@thorough
 @pytest.mark.integration
 def test_slurms_variables_are_enough(tmp_path: Path) -> None:
     job = {"SLURM_NTASKS": "2", "SLURM_JOB_ID": free_port(), "SLURM_JOB_NODELIST": "here", "SLURM_TASKS_PER_NODE": "2"}

@@ -165,6 +165,7 @@ def planned(tmp_path, monkeypatch, capsys):
     return plan
 
 
+@thorough
 def test_a_slow_link_gets_one_pipeline_on_each_side_and_rounds_that_it_can_hide(planned):
     report, chosen, layout = planned(1e8)
     assert [{device.host for device in each} for each in layout.pipelines] == [{"w0"}, {"w1"}], report

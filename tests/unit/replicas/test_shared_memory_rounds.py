@@ -389,6 +389,7 @@ def stopped_process(p2p: TcpCommunicator, carrier: SharedMemoryCarrier, where: s
             process.kill()
 
 
+@thorough
 @pytest.mark.integration
 def test_process_that_is_killed_while_it_writes_breaks_the_round_and_leaves_nothing() -> None:
     with communicators(1, timeout_s=2 * PATIENCE_S) as (p2p,):

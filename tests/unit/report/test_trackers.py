@@ -11,6 +11,7 @@ import pytest
 
 from pipeline.errors import UserError
 from pipeline.report import trackers
+from tests.conftest import thorough
 from tests.helpers.evaluation_script import fit
 
 BLOCK, HEADER = 32768, 7  # of the LevelDB log in which W&B stores an offline run
@@ -76,6 +77,7 @@ def test_a_resume_continues_the_run_in_wandb(warnings):
     assert [row["eval/accuracy"] for row in rows if "eval/accuracy" in row][2:] == [accuracy]
 
 
+@thorough
 def test_a_resume_continues_the_run_in_mlflow_and_another_job_begins_its_own(warnings):
     mlflow = pytest.importorskip("mlflow")
     accuracy, client = two_jobs("mlflow"), mlflow.MlflowClient()

@@ -219,7 +219,8 @@ def test_a_transfer_during_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> 
     assert "transfer during a round" in first_violation(Case.of(sync="d-psgd", **OVER_NCCL))
 
 
-@pytest.mark.parametrize("seeds", [range(10), pytest.param(range(10, 40), marks=thorough)])
+@thorough
+@pytest.mark.parametrize("seeds", [range(10), range(10, 40)])
 def test_simulation_is_deterministic(seeds: range) -> None:
     for seed in seeds:
         first, second = (JobRun(random_case(seed).job).run(LONGEST_S) for _ in range(2))

@@ -125,6 +125,7 @@ class Scaled(Autocast):
         return self.train_with_delays() if self.job.schedule == "pipedream" else self.train()
 
 
+@pytest.mark.thorough_except("3-*")
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("schedule", SCHEDULES)
 @pytest.mark.parametrize("stages", [1, 3])
@@ -142,7 +143,7 @@ def test_pipelined_bf16_equals_unsplit_bf16_bit_for_bit(stages: int, schedule: s
     )
 
 
-@pytest.mark.thorough_except("3-*")
+@pytest.mark.thorough_except("3-*-adamw")
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("schedule", SCHEDULES)
 @pytest.mark.parametrize("stages", [1, 3])
@@ -210,7 +211,7 @@ def test_deferred_statistics_are_kept_when_an_update_is_skipped() -> None:
     assert not any("_sum" in name or "_count" in name for name in state)
 
 
-@pytest.mark.thorough_except("3-pipedream")
+@thorough
 @pytest.mark.parametrize("schedule", ["1f1b", "pipedream"])
 @pytest.mark.parametrize("stages", [1, 3])
 def test_channels_last_computes_the_same(stages: int, schedule: str) -> None:

@@ -159,8 +159,9 @@ def test_replicas_with_unused_parameters_equal_a_plain_loop(tmp_path, monkeypatc
     assert losses(tmp_path) == pytest.approx(expected, abs=1e-5)
 
 
-@pytest.mark.parametrize("schedule", ["zb-h1", pytest.param("zb-interleaved", marks=thorough)])
-@pytest.mark.parametrize("sync", ["dist_sync", pytest.param("d_psgd", marks=thorough)])
+@thorough
+@pytest.mark.parametrize("schedule", ["zb-h1", "zb-interleaved"])
+@pytest.mark.parametrize("sync", ["dist_sync", "d_psgd"])
 def test_elastic_replicas_have_the_losses_of_1f1b(tmp_path, monkeypatch, schedule, sync):
     """All parameters are used, so the servers get every gradient while the last weight gradients are computed."""
     monkeypatch.setattr(comm_overlap, "LEAST", 1)

@@ -156,6 +156,7 @@ def test_d2_does_not_accumulate_rounding_errors() -> None:
     np.testing.assert_allclose(gossiped(x, 1000, sync="d2").mean(0), x.mean(0), atol=1e-5)
 
 
+@thorough
 def test_ecd_psgd_periodically_makes_neighbour_estimates_exact() -> None:
     """Without training, the step after the refresh therefore equals exact gossip."""
     trained = make_replicas(4, sync="ecd_psgd", compressor="bf16")

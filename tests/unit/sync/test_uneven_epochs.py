@@ -24,7 +24,11 @@ def train(folder: Path, name: str, *, samples: int, **more: Any) -> None:
 
 
 @pytest.mark.thorough_except(
-    "allreduce-two-*", "preduce-two-*", "adpsgd-two-*", "local_sgd-two-*", "hetpipe-two-*", "parallel_choco-two-*"
+    "allreduce-two-left-over",
+    "preduce-two-left-over",
+    "adpsgd-two-left-over",
+    "local_sgd-two-left-over",
+    "hetpipe-two-left-over",
 )
 @pytest.mark.parametrize(
     "samples",
