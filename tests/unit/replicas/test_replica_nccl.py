@@ -269,7 +269,7 @@ FALLBACK = "falling back to TCP"
 @pytest.mark.parametrize(
     ("shape", "flags"),
     [
-        ("2x2", "--sync local_sgd --local-steps 1"),
+        ("2x2", "--sync local_sgd --local-steps 1 --partition 3,2"),  # PipeDream's result depends on the partition
         *(
             ("1x4", f"--sync {sync}")
             for sync in ("d_psgd --topology ring", "sgp", "dcd_psgd", "deep_squeeze", "motef", "d_psgd --team 2")
