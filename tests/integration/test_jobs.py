@@ -126,7 +126,7 @@ INTERLEAVED: dict[str, Any] = {"pipeline": "interleaved"}
 
 
 @thorough
-@pytest.mark.parametrize("launcher", ONE_OF_THEM)
+@pytest.mark.parametrize("launcher", launchers())
 def test_workers_that_hold_several_stages_train_the_model_of_one_process_bit_for_bit(
     tmp_path: Path, launcher: str
 ) -> None:

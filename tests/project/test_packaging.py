@@ -13,7 +13,6 @@ import pytest
 import yaml
 from setuptools import find_packages
 
-from pipeline.api.hf_trainer.checks import TESTED_VERSIONS
 from tests.floors import floors
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -44,12 +43,13 @@ def extras() -> list[str]:
 
 
 def test_the_tests_install_every_extra() -> None:
-    wanted = project()["project"]
-    added = set(extras()) - set(wanted["optional-dependencies"]["dev"])
-    assert extras() and {name_of(entry) for entry in added} <= set(map(name_of, wanted["dependencies"]))
+    missing = set(extras()) - set(project()["project"]["optional-dependencies"]["dev"])
+    assert missing == {"transformers>=5.27"}  # dev leaves this bound out, so that test-floor can install the lowest
 
 
 def test_the_trainer_extra_installs_a_transformers_that_the_trainer_accepts() -> None:
+    from pipeline.api.hf_trainer.checks import TESTED_VERSIONS  # here, because it imports transformers
+
     assert f"transformers>={TESTED_VERSIONS}" in project()["project"]["optional-dependencies"]["trainer"]
 
 
