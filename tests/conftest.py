@@ -8,40 +8,21 @@ import random
 import signal
 import sys
 from collections.abc import Iterator
-from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
 
-pytest_plugins = ("tests.helpers.integration_marker", "tests.helpers.forking.plugin")
+pytest_plugins = ("tests.helpers.integration_marker", "tests.helpers.thorough_marker", "tests.helpers.forking.plugin")
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # A shell's background jobs ignore SIGINT, and the jobs that tests start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Marks the long tests that only `make test-all` runs. The marker `thorough_except` does so for some cases of a test.
-thorough = pytest.mark.skipif("HETURUN_THOROUGH" not in os.environ, reason="long; HETURUN_THOROUGH=1 runs it")
+thorough = pytest.mark.thorough  # a long test; see tests/helpers/thorough_marker.py
 
 ROOT = Path(__file__).resolve().parent.parent
 # Scripts that tests start import this checkout, tests.helpers included.
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "thorough_except(*ids): `make test` runs only the cases that match these globs")
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_pycollect_makeitem(name: str) -> Iterator[None]:
-    """Apply `thorough_except` to the cases of one test. An id that matches no case is an error."""
-    cases = yield
-    if isinstance(cases, list) and cases and (marker := cases[0].get_closest_marker("thorough_except")):
-        kept = {each: [case for case in cases if fnmatchcase(case.callspec.id, each)] for each in marker.args}
-        if unknown := [each for each, matches in kept.items() if not matches]:
-            pytest.fail(f"thorough_except: {name} has no case {unknown}", pytrace=False)
-        for case in set(cases).difference(*kept.values()):
-            case.add_marker(thorough)
-    return cases
 
 
 @pytest.hookimpl(wrapper=True)

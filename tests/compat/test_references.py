@@ -101,10 +101,8 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(
-    "reference",
-    [pytest.param(each, id=each.name, marks=() if each.always else thorough) for each in REFERENCES],
-)
+@thorough(except_cases=[reference.name for reference in REFERENCES if reference.always])
+@pytest.mark.parametrize("reference", REFERENCES, ids=lambda reference: reference.name)
 def test_readme_command_of_another_system_runs(reference: Reference, data: Path, tmp_path: Path) -> None:
     outcome = run_references.run(reference, data, tmp_path, 280)
     assert complaint(reference, outcome) is None, outcome.output[-5000:]

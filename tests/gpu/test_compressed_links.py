@@ -24,9 +24,10 @@ def exact(tmp_path_factory):
     return simulated_gpu.train(tmp_path_factory.mktemp("cpu"), "2x1", *FLAGS, devices="cpu").check()
 
 
+@thorough(except_cases=["int8-nccl"])
 @pytest.mark.parametrize(
     ("compression", "backend"),
-    [("int8", "nccl"), pytest.param("bf16", "nccl", marks=thorough), pytest.param("int8", "gloo", marks=thorough)],
+    [("int8", "nccl"), ("bf16", "nccl"), ("int8", "gloo")],
 )
 def test_compressed_stages_follow_the_uncompressed_losses(tmp_path, monkeypatch, exact, compression, backend):
     monkeypatch.setattr(jobs, "_run_main", _run_on_own_host)

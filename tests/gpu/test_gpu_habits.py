@@ -10,6 +10,7 @@ from torch import nn
 
 import heturun
 from tests import simulated_gpu
+from tests.conftest import thorough
 from tests.helpers.habits import STEPS, Layer, Net, Script, X, Y, through
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
@@ -93,7 +94,7 @@ def train_rank(make, directory, layout, own_loop):
         assert all(each.is_meta or each.device == devices[name] for name, each in script.model.named_parameters())
 
 
-@pytest.mark.thorough_except("kernels_that_refuse_the_cpu-2x1-*")
+@thorough(except_cases=["kernels_that_refuse_the_cpu-2x1-*"])
 @pytest.mark.parametrize(
     ("make", "layout", "own_loop"),
     [

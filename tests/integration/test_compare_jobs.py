@@ -92,7 +92,7 @@ def test_a_dry_run_prints_the_commands(folder: Path) -> None:
     assert "train.py --sync preduce --max-steps 40" in done.stdout
 
 
-@pytest.mark.thorough_except("SIGKILL")
+@thorough(except_cases=["SIGKILL"])
 @pytest.mark.forkable(enabled=False)  # looks for leftover processes by their command lines
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=lambda each: each.name)
 def test_signal_ends_the_running_job_and_keeps_finished_results(folder: Path, number: int) -> None:

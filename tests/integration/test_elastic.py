@@ -39,9 +39,8 @@ def test_local_sgd_with_an_average_after_every_step_equals_all_reduce(tmp_path: 
     assert_close({k: v for k, v in one.items() if k.startswith("model.")}, two, 1e-6)
 
 
-@pytest.mark.parametrize(
-    "name", ["preduce", *(pytest.param(name, marks=thorough) for name in SYNCHRONISERS if name != "preduce")]
-)
+@thorough(except_cases=["preduce"])
+@pytest.mark.parametrize("name", SYNCHRONISERS)
 def test_every_sample_is_seen_once_an_epoch_and_the_loss_falls(tmp_path: Path, name: str) -> None:
     stages = 2 if name in ("preduce", "adpsgd") else 1
     options: dict[str, Any] = {"task": {"train_size": 90, "batchnorm": True}, "epochs": 4, "microbatches": None}
@@ -107,7 +106,8 @@ def test_all_workers_as_threads_of_one_process(tmp_path: Path) -> None:
     assert len(summary(tmp_path)["ranks"]) == 4 and all(loss < 10 for loss in losses(tmp_path))
 
 
-@pytest.mark.parametrize("launcher", ["threads", pytest.param("local", marks=thorough)])
+@thorough(except_cases=["threads"])
+@pytest.mark.parametrize("launcher", ["threads", "local"])
 def test_usage_error_on_rank_zero_ends_all_ranks_with_one_line(tmp_path: Path, launcher: str) -> None:
     (tmp_path / "bad.json").write_text("{}")
     options: dict[str, Any] = {"preduce": True, "profile": str(tmp_path / "bad.json"), "partition": None, "status": 2}

@@ -513,7 +513,7 @@ def text_after(lines: list[str], word: str) -> list[str]:
     return [line.partition(f"{word} ")[2] for line in lines if f"{word} " in line]
 
 
-@pytest.mark.thorough_except("mpi")
+@thorough(except_cases=["mpi"])
 @both_launchers
 def test_job_succeeds_without_the_pipeline_of_a_killed_rank(launcher: str, folder: Path) -> None:
     code = f"{WORK}\nif rank == 2: die()\nwait('lost 1 0' if pipeline == 0 else 'never')"
@@ -527,7 +527,7 @@ def test_job_succeeds_without_the_pipeline_of_a_killed_rank(launcher: str, folde
     assert text_after(running.lines, "COORDINATOR")[0].endswith("127.0.0.1 4")
 
 
-@pytest.mark.thorough_except("local")
+@thorough(except_cases=["local"])
 @both_launchers
 def test_lost_pipeline_restarts_and_the_coordinator_is_notified_promptly(launcher: str, folder: Path) -> None:
     code = f"{WORK}\nif rank == 2 and again < 3: die()\nif rank == 3 and again == 3: control.publish('end', 'yes')"
@@ -544,7 +544,7 @@ def test_lost_pipeline_restarts_and_the_coordinator_is_notified_promptly(launche
     assert min(after - before for before, after in zip(died, heard, strict=True)) < 0.5
 
 
-@pytest.mark.thorough_except("local")
+@thorough(except_cases=["local"])
 @both_launchers
 def test_losing_the_last_replica_ends_the_job_and_names_the_checkpoint(launcher: str, folder: Path) -> None:
     code = (
@@ -579,7 +579,7 @@ def test_usage_error_ends_an_elastic_job(folder: Path) -> None:
     assert running.lines[-1] == "--lr: x is no number"
 
 
-@pytest.mark.thorough_except("local")
+@thorough(except_cases=["local"])
 @both_launchers
 def test_irreplaceable_coordinator_ends_the_job_after_the_workers_checkpoint(launcher: str, folder: Path) -> None:
     code = (
@@ -647,7 +647,7 @@ def test_killed_agent_drops_its_pipeline(folder: Path) -> None:
     assert "rank 2 (localhost, stage 0, pipeline 1)" in running.lines[-1]
 
 
-@pytest.mark.thorough_except("kill-mpi")
+@thorough(except_cases=["kill-mpi"])
 @both_launchers
 @pytest.mark.parametrize("how", ["ctrl-c", "kill"])
 def test_nothing_of_an_elastic_job_outlives_the_launcher(launcher: str, how: str, folder: Path) -> None:

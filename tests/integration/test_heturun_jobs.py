@@ -46,7 +46,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.thorough_except("mpi")
+@thorough(except_cases=["mpi"])
 @both_launchers
 def test_arguments_with_spaces_and_quotes_arrive_as_given(launcher: str) -> None:
     given = ["a b", "", "it's", '"', "$HOME", "*", "x;y", "été"]
@@ -101,7 +101,7 @@ def test_every_pipeline_is_an_mpi_world_whose_ranks_are_its_stages(folder: Path)
     ]
 
 
-@pytest.mark.thorough_except("local")
+@thorough(except_cases=["local"])
 @both_launchers
 def test_output_lines_stay_whole_and_are_prefixed(launcher: str) -> None:
     code = (
@@ -154,7 +154,7 @@ def test_a_rank_that_is_killed_ends_the_job_with_128_and_the_signal(launcher: st
     assert "rank 1 (localhost, stage 0, pipeline 1) was ended by signal 9 (SIGKILL)" in running.lines[-1]
 
 
-@pytest.mark.thorough_except("local")
+@thorough(except_cases=["local"])
 @both_launchers
 def test_primary_error_is_reported_instead_of_secondary_ones(launcher: str) -> None:
     code = (
@@ -175,7 +175,7 @@ def test_primary_error_is_reported_instead_of_secondary_ones(launcher: str) -> N
     assert running.lines[-2] == "the real reason:"
 
 
-@pytest.mark.thorough_except("c.Abort*")
+@thorough(except_cases=["c.Abort*"])
 @needs_mpi
 @pytest.mark.parametrize("how", ["control.failed('bad shard', secondary=False); sys.exit(6)", "c.Abort(6)"])
 def test_a_failing_stage_of_an_mpi_world_is_named_although_mpirun_ends_its_peers(how: str, folder: Path) -> None:
@@ -201,7 +201,7 @@ def test_missing_command_is_a_one_line_error() -> None:
     assert "cannot start 'surely-no-such-program'" in done.stderr.splitlines()[-1]
 
 
-@pytest.mark.thorough_except("SIGINT-local", "SIGTERM-mpi")
+@thorough(except_cases=["SIGINT-local", "SIGTERM-mpi"])
 @both_launchers
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM], ids=lambda each: each.name)
 def test_signal_ends_all_processes(launcher: str, signum: signal.Signals) -> None:
@@ -230,7 +230,7 @@ def test_ignored_signals_stay_ignored_for_the_workers_too_as_under_nohup(launche
     assert running.lines[-1] == "[localhost/0/0] True False False"
 
 
-@pytest.mark.thorough_except("local")
+@thorough(except_cases=["local"])
 @both_launchers
 def test_process_that_ignores_sigterm_is_killed(launcher: str) -> None:
     with job("--launcher", launcher, "-w", "2", code=READY_AND_IGNORE_SIGTERM) as running:
@@ -262,7 +262,7 @@ def seconds_to_end_by_two_signals(launcher: str) -> float:
         return time.monotonic() - start
 
 
-@pytest.mark.thorough_except("deaf-*")
+@thorough(except_cases=["deaf-*"])
 @both_launchers
 @pytest.mark.parametrize("code", [READY_AND_WAIT, READY_AND_IGNORE_SIGTERM], ids=["obedient", "deaf"])
 def test_no_process_survives_a_killed_launcher(launcher: str, code: str) -> None:
@@ -275,7 +275,7 @@ def test_no_process_survives_a_killed_launcher(launcher: str, code: str) -> None
         wait_until_gone(started)
 
 
-@pytest.mark.thorough_except("local")
+@thorough(except_cases=["local"])
 @both_launchers
 def test_child_processes_end_with_their_rank(launcher: str) -> None:
     code = (
@@ -308,7 +308,7 @@ def test_killed_mpirun_or_agents_end_the_job(folder: Path) -> None:
         assert word in "\n".join(running.lines[-3:])
 
 
-@pytest.mark.thorough_except("local")
+@thorough(except_cases=["local"])
 @both_launchers
 def test_two_jobs_run_side_by_side(launcher: str, folder: Path) -> None:
     code = (

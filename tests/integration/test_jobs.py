@@ -58,9 +58,6 @@ def launchers() -> list[str]:
     return ["mpi", "local"] if (BIN / "mpirun").exists() or shutil.which("mpirun") else ["local"]
 
 
-ONE_OF_THEM = [launchers()[0], *(pytest.param(launcher, marks=thorough) for launcher in launchers()[1:])]
-
-
 def final(directory: Path) -> dict[str, torch.Tensor]:
     folder = dcp.latest(directory)
     tensors = {name: torch.zeros(shape) for name, shape in dcp.read_shapes(folder).items()}
@@ -76,7 +73,8 @@ def assert_close(one: dict[str, torch.Tensor], two: dict[str, torch.Tensor], tol
         )
 
 
-@pytest.mark.parametrize("launcher", ONE_OF_THEM)
+@thorough(except_cases=launchers()[:1])
+@pytest.mark.parametrize("launcher", launchers())
 def test_two_pipelines_of_two_stages_equal_one_process_with_the_double_batch(tmp_path: Path, launcher: str) -> None:
     options: dict[str, Any] = {"task": {"train_size": 48}, "clip_grad_norm": 0.5}
     heturun(tmp_path / "four", "local_2x2", launcher=launcher, batch_size=8, checkpoint=str(tmp_path / "a"), **options)
@@ -102,7 +100,8 @@ def test_replicas_without_a_pipeline_equal_one_process_with_the_double_batch(tmp
     assert_close(final(tmp_path / "a"), final(tmp_path / "b"), 1e-6)
 
 
-@pytest.mark.parametrize("schedule", [pytest.param("gpipe", marks=thorough), "pipedream"])
+@thorough(except_cases=["pipedream"])
+@pytest.mark.parametrize("schedule", ["gpipe", "pipedream"])
 def test_transports_agree_bit_for_bit(tmp_path: Path, schedule: str) -> None:
     microbatches = 2 if schedule == "gpipe" else None
     for launcher in launchers():

@@ -125,7 +125,7 @@ def test_briefly_frozen_server_is_not_declared_lost() -> None:
 # --- real processes
 
 
-@pytest.mark.parametrize("fault", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=thorough)])
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
 @thorough
 def test_job_continues_when_one_of_two_servers_is_killed_or_frozen(tmp_path: Path, fault: signal.Signals) -> None:
     options = {"sync": "hetpipe", "server_replicas": 2, "more": ("-s", "2")}

@@ -35,15 +35,10 @@ def loss_of_export(folder):
     return token_loss(model, pad(HELD_OUT)).item()
 
 
+@thorough(except_cases=[""])
 @pytest.mark.parametrize(
     "flags",
-    [
-        "",
-        *(
-            pytest.param(each, marks=thorough)
-            for each in ("--pipeline interleaved", "--pipeline gpipe --batch-size 11,5")
-        ),
-    ],
+    ["", "--pipeline interleaved", "--pipeline gpipe --batch-size 11,5"],
 )
 def test_all_reduce_equals_a_plain_loop(tmp_path, flags):
     ranks = results(tmp_path, "synchronous", flags)

@@ -43,7 +43,7 @@ def test_synchronous_servers_are_an_all_reduce(tmp_path: Path, clip: float | Non
     assert_close(final(tmp_path / "one"), final(tmp_path / "two"), 1e-7 if clip else 0)
 
 
-@pytest.mark.parametrize("name", ["dist_async", pytest.param("hetpipe", marks=thorough)])
+@pytest.mark.parametrize("name", ["dist_async", "hetpipe"])
 @thorough
 def test_one_pipeline_with_servers_trains_as_without(tmp_path: Path, name: str) -> None:
     """The launcher cannot see that servers are needed, so rank 0 starts one."""
@@ -76,7 +76,7 @@ def test_under_torchrun_rank_0_starts_a_server(tmp_path: Path) -> None:
     assert final(tmp_path / "a")
 
 
-@pytest.mark.parametrize("overlap", [False, pytest.param(True, marks=thorough)])
+@pytest.mark.parametrize("overlap", [False, True])
 @thorough
 def test_staleness_reaches_but_never_exceeds_the_bound(tmp_path: Path, overlap: bool) -> None:
     """A fast pipeline runs ahead of a slowed one."""

@@ -60,11 +60,12 @@ def test_nobody_times_out_while_a_rank_makes_progress(tmp_path, launcher, steps,
     assert "[c10d]" not in output
 
 
+@thorough(except_cases=["variables-*"])
 @pytest.mark.parametrize(
     ("launcher", "step", "rank", "flags"),
     [
         ("variables", "profiling", 0, STATIC),
-        pytest.param("heturun", "tracing", 1, "--placement 1x2 --local-sgd", marks=thorough),
+        ("heturun", "tracing", 1, "--placement 1x2 --local-sgd"),
     ],
 )
 def test_a_rank_without_progress_ends_the_job_and_its_phase_is_named(tmp_path, launcher, step, rank, flags):

@@ -25,12 +25,13 @@ def launch(name, workers, flags, **options):
     return heturun("-w", str(workers), *script, *flags.split(), HETURUN_EVENT_LOG=str(Path(name).resolve()))
 
 
+@thorough(except_cases=["1+3-*"])
 @pytest.mark.parametrize(
     ("layout", "flags", "recurrence"),
     [
         ("1+3", "--preduce", {"every": 1}),
-        pytest.param("2+3 --partition 3,4/2,3,2", "--preduce --no-shared-memory", {"every": 1}, marks=thorough),
-        pytest.param("2+3 --partition 3,4/2,3,2", DILOCO, {"every": 3, "diloco": True}, marks=thorough),
+        ("2+3 --partition 3,4/2,3,2", "--preduce --no-shared-memory", {"every": 1}),
+        ("2+3 --partition 3,4/2,3,2", DILOCO, {"every": 3, "diloco": True}),
     ],
 )
 def test_replicas_are_equal_and_follow_a_plain_loop(layout, flags, recurrence):

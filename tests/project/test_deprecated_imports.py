@@ -16,7 +16,7 @@ import pytest
 
 from pipeline.legacy.modules import MOVED_MODULES
 from pipeline.legacy.names import OLD_NAMES
-from tests.conftest import ROOT
+from tests.conftest import ROOT, thorough
 
 PUBLIC = json.loads((ROOT / "tests/releases/public_names.json").read_text())
 
@@ -68,7 +68,7 @@ def test_an_unknown_module_or_name_is_still_an_error():
         from pipeline.schedules import attic  # noqa: F401
 
 
-@pytest.mark.thorough_except("pipeline.coordinator-*", "heturun.*")
+@thorough(except_cases=["pipeline.coordinator-*", "heturun.*"])
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("path", "option"),

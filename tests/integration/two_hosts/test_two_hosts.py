@@ -121,7 +121,7 @@ def addresses(lines: list[str]) -> list[str]:
     return [value["HETURUN_ADDRESS"] for _, value in sorted(told(lines).items())]
 
 
-@pytest.mark.thorough_except("ssh-w1", "mpi-w0")
+@thorough(except_cases=["ssh-w1", "mpi-w0"])
 @pytest.mark.parametrize("on", NAMES)
 def test_every_rank_runs_on_the_host_that_the_layout_names(launch: Launch, launcher: str, on: str) -> None:
     status, lines = launch.run(launcher, TELL, on=on)
@@ -133,7 +133,7 @@ def test_every_rank_runs_on_the_host_that_the_layout_names(launch: Launch, launc
     assert places == ["[w0/0/0]", "[w0/0/1]", "[w1/1/0]", "[w1/1/1]"]
 
 
-@pytest.mark.thorough_except("ssh")
+@thorough(except_cases=["ssh"])
 def test_the_users_paths_directory_and_variables_reach_the_other_host(launch: Launch, launcher: str) -> None:
     launch.cluster("{host: w0, workers: 4, chief: true}", "{host: w1, workers: 4}", more="env: {FROM_FILE: a b}\n")
     own_path = f"{OWN_PATH}:/some where/bin"
@@ -183,7 +183,7 @@ def test_ranks_advertise_configured_ipv6_addresses(launch: Launch, launcher: str
     assert all(value["HETURUN_CONTROL"].startswith(f"[{own['w0']}]:") for value in told(lines).values())
 
 
-@pytest.mark.thorough_except("ssh")
+@thorough(except_cases=["ssh"])
 def test_interface_option_selects_the_address(launch: Launch, launcher: str) -> None:
     launch.cluster("{host: w0, workers: 4, chief: true, interface: e0}", "{host: w1, workers: 4, interface: e0}")
     status, lines = launch.run(launcher, TELL, layout="pair")
@@ -223,7 +223,7 @@ print("MET", os.environ["RANK"], world.rank, world.size, met)
     assert met == [f"{rank} {rank % 2} 2 [(0, 'w0'), (1, 'w1')]" for rank in range(4)]
 
 
-@pytest.mark.thorough_except("ssh")
+@thorough(except_cases=["ssh"])
 def test_values_are_published_from_host_to_host(launch: Launch, launcher: str) -> None:
     code = """
 import os
@@ -237,7 +237,7 @@ print("GOT", control.lookup(f"of {1 - rank}", timeout_s=20))
     assert sorted(line.partition("GOT ")[2] for line in lines if "GOT" in line) == ["value 0", "value 1"]
 
 
-@pytest.mark.thorough_except("ssh")
+@thorough(except_cases=["ssh"])
 def test_a_killed_rank_of_the_other_host_ends_both_hosts(launch: Launch, launcher: str) -> None:
     job = launch.start(
         launcher, "import os, time\nprint('UP', os.environ['RANK'], os.getpid(), flush=True)\ntime.sleep(300)"
@@ -251,7 +251,7 @@ def test_a_killed_rank_of_the_other_host_ends_both_hosts(launch: Launch, launche
     assert lines[-1] == "heturun: rank 3 (w1, stage 1, pipeline 1) was ended by signal 9 (SIGKILL)"
 
 
-@pytest.mark.thorough_except("ssh")
+@thorough(except_cases=["ssh"])
 def test_the_first_real_error_of_either_host_comes_last(launch: Launch, launcher: str) -> None:
     code = """
 import os, sys, time
@@ -278,7 +278,7 @@ time.sleep(300)
     ]
 
 
-@pytest.mark.thorough_except("ssh-SIGINT")
+@thorough(except_cases=["ssh-SIGINT"])
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM], ids=lambda each: each.name)
 def test_a_signal_to_the_launcher_ends_both_hosts(launch: Launch, launcher: str, signum: signal.Signals) -> None:
     job = launch.start(launcher, "import time\nprint('UP', flush=True)\ntime.sleep(300)", layout="pair")
@@ -288,7 +288,7 @@ def test_a_signal_to_the_launcher_ends_both_hosts(launch: Launch, launcher: str,
     assert status == 128 + signum, lines
 
 
-@pytest.mark.thorough_except("mpi")
+@thorough(except_cases=["mpi"])
 def test_a_launcher_that_is_killed_leaves_nothing_on_either_host(launch: Launch, launcher: str) -> None:
     deaf = (
         "import signal, time\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\nprint('UP', flush=True)\ntime.sleep(300)"

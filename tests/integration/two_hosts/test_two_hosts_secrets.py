@@ -183,7 +183,7 @@ def test_the_cause_of_a_failed_start_comes_last(launch: Launch, launcher: str) -
     assert "w1" in lines[-1] and "Permission denied" in lines[-1] and "ssh-copy-id w1" in lines[-1]
 
 
-@pytest.mark.thorough_except("ssh")
+@thorough(except_cases=["ssh"])
 def test_version_mismatch_between_hosts_is_a_one_line_error(launch: Launch, launcher: str) -> None:
     code = (
         "import os, time\n"

@@ -140,13 +140,14 @@ def test_replay_keeps_random_delays_and_slack_between_replicas(layout: str, chan
     assert speed(replay(history, scenario)) == pytest.approx(speed(recorded_spans(improved)), rel=0.02)
 
 
+@thorough(except_cases=["2x3-*--preduce"])
 @pytest.mark.parametrize(
     ("layout", "way"),
     [
-        pytest.param("1x4", "--pipeline dp --preduce", marks=thorough),
+        ("1x4", "--pipeline dp --preduce"),
         ("2x3", "--pipeline pipedream --preduce"),
-        pytest.param("2x3", "--pipeline hetpipe", marks=thorough),
-        pytest.param("1x4", "--pipeline dp --sync d_psgd", marks=thorough),
+        ("2x3", "--pipeline hetpipe"),
+        ("1x4", "--pipeline dp --sync d_psgd"),
     ],
 )
 def test_predicted_gain_of_elastic_replicas_accounts_for_regrouping_and_rebalancing(layout: str, way: str) -> None:

@@ -19,6 +19,7 @@ from pipeline.errors import UserError
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.train.best_weights import BestWeights
 from pipeline.train.stateful import States
+from tests.conftest import thorough
 from tests.helpers.evaluation_script import HELD_OUT, Recorder, assert_predicts, fit, plain_metrics
 from tests.helpers.own_loop import ROWS, make_model, pad, token_loss
 
@@ -153,7 +154,7 @@ def test_a_replica_that_joins_gets_the_best_weights_that_are_in_memory(monkeypat
     assert result.metrics == pytest.approx(plain_metrics(model, HELD_OUT, "eval_"), abs=1e-5)
 
 
-@pytest.mark.thorough_except("save-*")
+@thorough(except_cases=["save-*"])
 @pytest.mark.parametrize(("event", "step"), [("log", 3), ("evaluate", 4), ("save", 5)])
 def test_a_callback_stops_the_run_at_its_event_and_a_resume_continues(event, step):
     options = {"disp_batches": 3, "eval_steps": 4, "checkpoint": "ck", "checkpoint_every": 5, "resume": True}
@@ -174,7 +175,7 @@ def test_the_log_has_the_gradient_norm_and_the_speed_in_tokens():
     assert (logs["learning_rate"], logs["epoch"]) == (0.01, 1.0)
 
 
-@pytest.mark.thorough_except("options0-*")
+@thorough(except_cases=["options0-*"])
 @pytest.mark.parametrize(
     ("options", "error", "message"),
     [

@@ -95,7 +95,7 @@ def test_a_bfloat16_llama_learns_as_much_as_float32_at_a_small_rate():
     assert first - model.float()(**BATCH).loss.item() == pytest.approx(first - plain(**BATCH).loss.item(), rel=0.1)
 
 
-@pytest.mark.thorough_except("sgd", "adamw", "adamw8bit")
+@thorough(except_cases=["sgd", "adamw", "adamw8bit"])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_every_built_in_optimiser_moves_bfloat16_weights_as_far_as_float32_ones(name):
     rate = {"lars": 0.1, "muon": 1e-3}.get(name, 1e-4)
@@ -131,19 +131,14 @@ SYNCHRONISERS = [
     {"sync": "local_sgd", "local_steps": 2, "outer": "diloco"},
     {"sync": "preduce"},
     {"sync": "dist_async"},
-    *(
-        pytest.param(options, marks=thorough)
-        for options in (
-            {"sync": "preduce", "overlap_sync": True},
-            {"sync": "dist_sync"},
-            {"sync": "hetpipe", "pipeline": "pipedream", "wave": 2},
-        )
-    ),
-    *(pytest.param({"sync": name}, marks=thorough) for name in ("d_psgd", "d2", "parallel_choco", "ef_sgd")),
+    {"sync": "preduce", "overlap_sync": True},
+    {"sync": "dist_sync"},
+    {"sync": "hetpipe", "pipeline": "pipedream", "wave": 2},
+    *({"sync": name} for name in ("d_psgd", "d2", "parallel_choco", "ef_sgd")),
 ]
 
 
-@pytest.mark.thorough_except("{}")
+@thorough(except_cases=["{}"])
 @pytest.mark.parametrize("options", SYNCHRONISERS, ids=str)
 def test_bfloat16_replicas_move_as_far_as_float32_ones_and_end_equal(options):
     options = {"optimizer": "sgd", "momentum": 0, "learning_rate": 2e-4, "batch_size": 2, "epochs": 2, **options}
@@ -225,7 +220,7 @@ def test_a_users_optimiser_gets_a_warning_if_it_loses_small_updates(dtype, make,
     assert sum("is bfloat16, so" in line for line in lines) == warns
 
 
-@pytest.mark.thorough_except("bitsandbytes.*")
+@thorough(except_cases=["bitsandbytes.*"])
 @pytest.mark.parametrize(
     "name", ["torchao.AdamW8bit", "torchao.AdamW4bit", "torchao.AdamWFp8", "bitsandbytes.AdamW8bit"]
 )

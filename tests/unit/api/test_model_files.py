@@ -17,6 +17,7 @@ import heturun
 from heturun.commands.export import main as export
 from pipeline.checkpointing import dcp
 from pipeline.errors import UserError
+from tests.conftest import thorough
 from tests.helpers.model_families import FAMILIES, text
 from tests.helpers.tiny_tokenizer import tiny_tokenizer
 
@@ -39,7 +40,7 @@ def loaded(family, path):
     return type(built(family)).from_pretrained(path)
 
 
-@pytest.mark.thorough_except("llama+lora")
+@thorough(except_cases=["llama+lora"])
 @pytest.mark.parametrize("family", ["gpt2", "mixtral", "t5", "llama+lora"])
 def test_a_checkpoint_alone_gives_the_trained_model_and_its_tokenizer(family):
     model, rows = built(family), [{"input_ids": ids, "labels": ids} for ids in text(8, False)["input_ids"].tolist()]

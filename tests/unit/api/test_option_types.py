@@ -12,10 +12,11 @@ import heturun
 from pipeline.api.options import resolve_options
 from pipeline.errors import UserError
 from pipeline.settings import FIT_FLAGS
+from tests.conftest import thorough
 from tests.helpers.short_batch_script import Net, samples, sgd
 
 
-@pytest.mark.thorough_except("dict", "bytes")
+@thorough(except_cases=["dict", "bytes"])
 @pytest.mark.parametrize("value", [{"f1": len}, len, [len], {"a"}, b"a", torch.eye(2), []], ids=lambda v: type(v))
 def test_every_option_refuses_what_is_no_text_number_or_path_in_one_line(value):
     for flag in (each for each in FIT_FLAGS if each.field != "report_to" or not isinstance(value, list) or value):

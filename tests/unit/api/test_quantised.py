@@ -55,7 +55,7 @@ def assert_close(found, expected, atol=1e-5):
     torch.testing.assert_close(dict(found), dict(expected), rtol=0, atol=atol)
 
 
-@pytest.mark.thorough_except("nf4-True")
+@thorough(except_cases=["nf4-True"])
 @pytest.mark.parametrize(("kind", "reads_init"), [("nf4", True), ("nf4", False), ("int8", True), ("int8", False)])
 def test_training_with_validations_and_a_resume_equals_a_plain_loop(kind, reads_init, repacking):
     expected = plain_training(with_lora(pretrained(kind)), 3)
@@ -151,7 +151,7 @@ def test_a_model_that_was_evaluated_before_still_learns(kind):
     assert all((found[name] - each).norm() < 0.1 * (start[name] - each).norm() for name, each in expected.items())
 
 
-@pytest.mark.thorough_except("nf4")
+@thorough(except_cases=["nf4"])
 @pytest.mark.parametrize("kind", [None, "nf4", "int8"])
 def test_large_matrices_are_traced_and_checked_without_being_formed(kind, monkeypatch):
     formed, stand_in = [], stand_ins.stand_in
@@ -210,7 +210,7 @@ def test_a_copy_keeps_the_class_of_a_parameter_and_has_its_own_state():
 LORA = {"task_type": "CAUSAL_LM", "target_modules": ["q_proj", "up_proj"]}
 
 
-@pytest.mark.thorough_except("lora", "qlora")
+@thorough(except_cases=["lora", "qlora"])
 @pytest.mark.parametrize(
     ("config", "kind"),
     [

@@ -14,6 +14,7 @@ import heturun
 from pipeline.models.layered import build_blocks
 from pipeline.models.profiler import conditions_of
 from pipeline.models.replay.blocks import fused
+from tests.conftest import thorough
 from tests.helpers.model_families import FAMILIES
 from tests.unit.models.test_cut import in_stages
 
@@ -119,7 +120,7 @@ def plain_weights(model, batches, loss):
     return model.state_dict()
 
 
-@pytest.mark.thorough_except("detection-True-options1", "graphs-False-options2", "packed_texts-True-*", "totals-*")
+@thorough(except_cases=["detection-True-options1", "graphs-False-options2", "packed_texts-True-*", "totals-*"])
 @pytest.mark.parametrize(
     ("task", "own_loop", "options"),
     [

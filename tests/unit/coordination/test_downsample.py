@@ -12,6 +12,7 @@ from pipeline.coordination.rpc.messages import FRAME_BYTES
 from pipeline.core.trace import Span
 from pipeline.replicas.elastic_collectives import RECEIVED_BYTES, SHORT, fit, share_bytes, thinned
 from pipeline.report.summary import RankReport
+from tests.conftest import thorough
 
 
 def size(values: Any) -> int:
@@ -33,7 +34,7 @@ def long_job(*, stops: int, updates: int, spans: int) -> dict[str, Any]:
     }
 
 
-@pytest.mark.thorough_except("*-long3")
+@thorough(except_cases=["*-long3"])
 @pytest.mark.parametrize(
     "long",
     [

@@ -370,7 +370,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.thorough_except("locked and unheard")
+@thorough(except_cases=["locked and unheard"])
 @pytest.mark.integration
 @pytest.mark.parametrize("state", ["", "locked", "locked and unheard"])
 def test_killed_worker_raises_instead_of_hanging(state: str) -> None:

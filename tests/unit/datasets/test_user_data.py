@@ -335,8 +335,9 @@ def test_perfect_model_has_full_accuracy_on_randomly_generated_samples(launcher,
         assert line["acc"] == 1 and line["loss"] == pytest.approx(math.log(1 + 3 * math.exp(-4)), abs=1e-5)
 
 
+@thorough(except_cases=["2x1-*"])
 @pytest.mark.integration
-@pytest.mark.parametrize(("placement", "options"), [("2x1", ()), pytest.param("1x2", ("--preduce",), marks=thorough)])
+@pytest.mark.parametrize(("placement", "options"), [("2x1", ()), ("1x2", ("--preduce",))])
 def test_ranks_with_different_labels_stop_the_job_with_one_line(placement, options):
     write("TensorDataset(torch.zeros(64, 4), (torch.arange(64) + int(os.environ['RANK'])) % 4)")
     done = job(placement, *options)

@@ -16,6 +16,7 @@ from heturun.launch.supervisor.coordinator_monitor import PROBE_S, REPLACEMENT_S
 from heturun.launch.supervisor.elastic_policy import HelperState
 from heturun.launch.supervisor.root_cause import RankStates
 from pipeline.cluster.launcher_client import COORDINATOR, COORDINATOR_ALIVE, COORDINATOR_SILENT
+from tests.conftest import thorough
 from tests.helpers.heturun_jobs import heturun, program
 
 READY = HelperState(
@@ -65,7 +66,7 @@ sys.exit(int(sys.argv[1]))
 """
 
 
-@pytest.mark.thorough_except("words0-*", "words3-*")
+@thorough(except_cases=["words0-*", "words3-*"])
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("words", "restarts", "text"),

@@ -246,7 +246,8 @@ class Simulation:
                 disk.pop(name, None)
 
 
-@pytest.mark.parametrize("sequences", [50, pytest.param(1000, marks=thorough)])
+@thorough(except_cases=["50"])
+@pytest.mark.parametrize("sequences", [50, 1000])
 def test_seeded_faults_never_load_an_incomplete_snapshot_or_relaunch_for_ever(sequences: int) -> None:
     seen = Counter[object]()
     for seed in range(sequences):

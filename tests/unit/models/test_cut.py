@@ -16,6 +16,7 @@ from pipeline.errors import UserError
 from pipeline.models.layered import build_blocks, full_state, named_parameters
 from pipeline.models.replay.blocks import fused
 from pipeline.models.replay.cut import cut
+from tests.conftest import thorough
 from tests.helpers.model_families import FAMILIES, Stack, vectors
 
 
@@ -50,22 +51,24 @@ def in_stages(stages, tensors):
 SITUATIONS = [(2, False, True, False), (3, True, True, False), (1, True, False, False), (4, False, True, True)]
 
 
-@pytest.mark.thorough_except(
-    "gpt2",
-    "llama+checkpointing",
-    "llama+lora",
-    "mixtral",
-    "bert",
-    "t5",
-    "vit",
-    "unet*",
-    "aux-in-attribute",
-    "loose_state",
-    "written_buffer",
-    "repeated_layers",
-    "custom_function",
-    "checkpointed",
-    "per_sample",
+@thorough(
+    except_cases=[
+        "gpt2",
+        "llama+checkpointing",
+        "llama+lora",
+        "mixtral",
+        "bert",
+        "t5",
+        "vit",
+        "unet*",
+        "aux-in-attribute",
+        "loose_state",
+        "written_buffer",
+        "repeated_layers",
+        "custom_function",
+        "checkpointed",
+        "per_sample",
+    ]
 )
 @pytest.mark.parametrize("name", FAMILIES)
 def test_three_stages_have_the_loss_gradients_and_state_of_the_whole_model(name):

@@ -489,7 +489,7 @@ def test_memory_estimate_is_within_five_percent_of_the_measured_peak(job: dict[s
     assert found["told"] == pytest.approx(found["needed"], rel=0.05), found
 
 
-@pytest.mark.thorough_except("bert-*")
+@thorough(except_cases=["bert-*"])
 @pytest.mark.parametrize(
     ("name", "options"),
     [

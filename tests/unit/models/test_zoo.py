@@ -24,6 +24,7 @@ from pipeline.models import build_blocks, build_whole, full_state, make_model
 from pipeline.models.layered import Block, LayeredModel, as_tuple
 from pipeline.settings import Settings
 from pipeline.transport.local import local_transports
+from tests.conftest import thorough
 from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, cuts, run_threads
 
 PARAMETERS = {  # for 10 and for 100 classes
@@ -86,7 +87,7 @@ def num_weights(block: Block) -> int:
     return sum(parameter.numel() for parameter in block.build().parameters())
 
 
-@pytest.mark.thorough_except("resnet20", "choco-resnet20", "vgg11", "alexnet", "densenet-bc-100-12")
+@thorough(except_cases=["resnet20", "choco-resnet20", "vgg11", "alexnet", "densenet-bc-100-12"])
 @pytest.mark.parametrize("name", PARAMETERS)
 def test_parameter_count_matches_the_reference_implementation(name: str) -> None:
     ten, hundred = (make_model(name, num_classes=classes).blocks for classes in (10, 100))
@@ -268,7 +269,7 @@ def test_weights_have_torchvisions_names(kind: str) -> None:
 # ---------------------------------------------------------------- partitioned training
 
 
-@pytest.mark.thorough_except("resnet8", "wrn-10-2 with dropout", "densenet-bc-16-4 again*")
+@thorough(except_cases=["resnet8", "wrn-10-2 with dropout", "densenet-bc-16-4 again*"])
 @pytest.mark.parametrize("kind", SMALL)
 def test_stages_under_pipedream_equal_plain_training_bit_for_bit(kind: str) -> None:
     model = small(kind)

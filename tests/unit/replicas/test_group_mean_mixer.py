@@ -27,6 +27,7 @@ from pipeline.stage.executor import Executor, Hooks
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.transport import shared_memory
 from pipeline.transport.local import local_transports
+from tests.conftest import thorough
 from tests.helpers.threaded_jobs import train_here
 from tests.helpers.tiny_task import even_cut
 from tests.unit.replicas.test_mixer import Room, comm_context, plain_stage, small_job
@@ -110,7 +111,7 @@ def count_calls(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str) -> list[
 MATCHED = {"sync": "adpsgd", "adpsgd_matching": "sync"}  # averages as partial reduce does, in groups that repeat
 
 
-@pytest.mark.thorough_except("in place")
+@thorough(except_cases=["in place"])
 @on_linux
 @pytest.mark.parametrize(
     "options",

@@ -33,6 +33,7 @@ from pipeline.replicas.p2p.rpc_connection import Credit
 from pipeline.replicas.p2p.tcp import TcpCommunicator
 from pipeline.replicas.p2p.wire import Hello, server_wire
 from pipeline.sync.comm_ops import SWAP, Payload
+from tests.conftest import thorough
 
 KEY = b"0123456789abcdef"
 SOON_S = 5.0  # "immediately" on a loaded machine; an idle one takes under 0.1 s
@@ -697,7 +698,7 @@ def average_until_broken(p2p: TcpCommunicator, members: Sequence[int], size: int
     raise AssertionError
 
 
-@pytest.mark.thorough_except("1")
+@thorough(except_cases=["1"])
 @pytest.mark.integration
 @pytest.mark.parametrize("others", [1, 2])
 def test_survivors_detect_a_killed_member_immediately(others: int) -> None:

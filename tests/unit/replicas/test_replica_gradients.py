@@ -131,8 +131,9 @@ def test_unused_parameter_is_unchanged(tmp_path, options):
             assert not torch.equal(weights[name], initial), name
 
 
+@thorough(except_cases=["1"])
 @pytest.mark.integration
-@pytest.mark.parametrize("stages", [1, pytest.param(2, marks=thorough)])
+@pytest.mark.parametrize("stages", [1, 2])
 def test_all_reduce_between_processes_equals_a_plain_loop(tmp_path, stages):
     values = {"batch_size": 8, "microbatches": 2, "placement": f"{stages}x2", "partition": "1,1" if stages > 1 else "2"}
     script = [sys.executable, str(ROOT / "tests/helpers/plain_loop.py"), str(tmp_path), json.dumps(values)]

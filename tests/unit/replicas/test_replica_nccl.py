@@ -217,6 +217,7 @@ def _fall_back(folder, gpu, cause):
     return replica.reports
 
 
+@thorough(except_cases=["unusable-*", "set-up-*", "error-*"])
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("cause", "gpu", "words"),
@@ -224,7 +225,7 @@ def _fall_back(folder, gpu, cause):
         ("unusable", True, "it has no GPU"),
         ("set-up", False, "(Duplicate GPU detected)"),
         ("error", True, "(remote process exited)"),
-        pytest.param("stuck", False, "(a transfer took over 10 s)", marks=thorough),
+        ("stuck", False, "(a transfer took over 10 s)"),
     ],
 )
 def test_members_fall_back_together_and_healthy_pairs_keep_nccl(tmp_path, cause, gpu, words):
@@ -290,13 +291,14 @@ def test_partial_reduce_runs_over_nccl(tmp_path):
     assert FALLBACK not in job.output and job.validation_losses
 
 
+@thorough(except_cases=["cpu-*"])
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("devices", "flags", "words"),
     [
         ("cpu", "--sync local_sgd --local-steps 1", "computes on CPUs"),
-        pytest.param("shared", "--sync d_psgd", "has a GPU of its own", marks=thorough),
-        pytest.param("gpu", "--preduce --overlap-sync", "a background thread", marks=thorough),
+        ("shared", "--sync d_psgd", "has a GPU of its own"),
+        ("gpu", "--preduce --overlap-sync", "a background thread"),
     ],
 )
 def test_job_that_cannot_use_nccl_logs_the_fallback_once(tmp_path, devices, flags, words):

@@ -107,7 +107,8 @@ def test_a_worker_that_hangs_is_found_through_the_section_that_waits_for_it():
     assert run.workers[0, 0].elastic_group.lost == [2]
 
 
-@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 60), marks=thorough)], ids=str)
+@thorough(except_cases=["range(0, 8)"])
+@pytest.mark.parametrize("seeds", [range(8), range(8, 60)], ids=str)
 def test_random_unequal_jobs_keep_all_invariants(seeds):
     for case in (random_case(seed, unequal=True) for seed in seeds):
         assert len(set(case.job.partitions)) > 1 and Case.read(case.text()).job.partitions == case.job.partitions

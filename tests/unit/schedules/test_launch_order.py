@@ -19,7 +19,7 @@ from pipeline.schedules.validator import simulate, validate
 from pipeline.stage.memory_estimate import estimate_memory
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import local_transports
-from tests.conftest import ROOT
+from tests.conftest import ROOT, thorough
 from tests.helpers.pipeline_harness import assert_equal, run_threads
 from tests.unit.stage.test_equivalence import bert_job
 
@@ -54,7 +54,7 @@ def duration(name, shape, feed):
     return max(span.end for span in spans)
 
 
-@pytest.mark.thorough_except("*-all")
+@thorough(except_cases=["*-all"])
 @pytest.mark.parametrize("ties", ["none", "ends", "all"])
 @pytest.mark.parametrize("name", KINDS)
 def test_programs_finish_when_sends_block(name, ties):

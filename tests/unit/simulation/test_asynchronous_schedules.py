@@ -61,7 +61,8 @@ def test_a_trace_with_lagged_norms_replays_to_its_own_length_and_blames_the_slow
     assert next(iter(causes_of_waiting(history))) == ((0, 1), "computes")
 
 
-@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 100), marks=thorough)])
+@thorough(except_cases=["seeds0"])
+@pytest.mark.parametrize("seeds", [range(8), range(8, 100)])
 def test_random_jobs_with_faults_keep_all_invariants(seeds):
     for seed in seeds:
         case = random_case(seed)

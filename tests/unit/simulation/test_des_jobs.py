@@ -261,7 +261,7 @@ def without_weights(case: Case, **more: Any) -> Case:
     return replace(case, job=replace(case.job, numbers=Weightless, **more))
 
 
-@pytest.mark.thorough_except("preduce", "adpsgd", "hetpipe", "choco", "allreduce", "powersgd")
+@thorough(except_cases=["preduce", "adpsgd", "hetpipe", "choco", "allreduce", "powersgd"])
 @pytest.mark.parametrize("sync", ALL_SYNCS)
 def test_a_stage_may_have_no_weights(sync: str) -> None:
     faults = (Fault(0.03, "killed", 1, 1, 0.01),)

@@ -33,6 +33,7 @@ from pipeline.simulation.perf.prediction import Prediction, predict_job
 from pipeline.simulation.perf.run import TimedRun
 from pipeline.sync.gradient.allreduce import AllReduce
 from pipeline.sync.registry import SYNCHRONISERS
+from tests.conftest import thorough
 
 FORWARD_S, BACKWARD_S = 0.01, 0.02
 STEP_S = FORWARD_S + BACKWARD_S
@@ -92,7 +93,7 @@ def test_partial_reduce_hands_a_slow_replica_less_to_do() -> None:
     assert sum(batches) == 4 * 60 and batches[3] == pytest.approx(batches[0] / 3, rel=0.15)
 
 
-@pytest.mark.thorough_except("preduce")
+@thorough(except_cases=["preduce"])
 @pytest.mark.parametrize("sync", ["preduce", "adpsgd", "d_psgd", "hetpipe"])
 def test_pipelines_that_leave_and_come_back_do_less(sync: str) -> None:
     """Two of four are away for two thirds of the time."""

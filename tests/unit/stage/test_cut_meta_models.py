@@ -14,6 +14,7 @@ from pipeline.api import cut as api_cut
 from pipeline.errors import UserError
 from pipeline.models.layered import build_blocks
 from pipeline.models.profiler import SizeProbe, profile_blocks
+from tests.conftest import thorough
 from tests.helpers.model_families import FAMILIES
 from tests.unit.stage.test_cut_models import make_job, train
 
@@ -30,7 +31,7 @@ def same_dropout(source, target):
         vars(ours).update({name: vars(theirs)[name] for name in ("p", "dropout") if name in vars(theirs)})
 
 
-@pytest.mark.thorough_except("llama")
+@thorough(except_cases=["llama"])
 @pytest.mark.parametrize("name", ["llama", "gpt2", "t5", "bert"])
 def test_training_equals_that_of_the_model_with_weights(name, tmp_path):
     model, batches, job = make_job(name, "1f1b")

@@ -16,6 +16,7 @@ from pipeline.models.profiler import profile_blocks
 from pipeline.models.replay.criterion import WeightedMean
 from pipeline.stage.blocks import StageOptions
 from pipeline.transport.local import local_transports
+from tests.conftest import thorough
 from tests.helpers.model_families import FAMILIES
 from tests.helpers.pipeline_harness import OPTIMIZERS, Job, run_threads
 from tests.unit.models.test_cut import plain_loss
@@ -60,7 +61,7 @@ def assert_trained_like(state, reference):
     torch.testing.assert_close(state, {name: expected[name] for name in state}, rtol=1e-4, atol=2e-5)
 
 
-@pytest.mark.thorough_except("gpt2-*", "unet-*", "llama+lora-*", "loose_state-*", "repeated_layers-*")
+@thorough(except_cases=["gpt2-*", "unet-*", "llama+lora-*", "loose_state-*", "repeated_layers-*"])
 @pytest.mark.parametrize(
     ("name", "options"),
     [

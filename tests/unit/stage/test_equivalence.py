@@ -10,6 +10,7 @@ from pipeline.models import make_model
 from pipeline.models.criterion import BertPretraining
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import local_transports
+from tests.conftest import thorough
 from tests.helpers.pipeline_harness import (
     OPTIMIZERS,
     Job,
@@ -102,7 +103,7 @@ def test_a_tied_bert_whose_workers_hold_several_stages_equals_the_unsplit_one(
     assert_equal(state, Unsplit(job).train(), tolerance=1e-5)
 
 
-@pytest.mark.thorough_except("3-*")
+@thorough(except_cases=["3-*"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("batchnorm", [False, True])
 @pytest.mark.parametrize("stages", STAGES)
@@ -136,7 +137,7 @@ def test_accumulation_over_batches_is_one_bigger_batch() -> None:
     assert_equal(state, Unsplit(job).train(), tolerance=0)
 
 
-@pytest.mark.thorough_except("3-*")
+@thorough(except_cases=["3-*"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b", "pipedream"])
 @pytest.mark.parametrize("stages", STAGES)

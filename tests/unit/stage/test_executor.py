@@ -18,6 +18,7 @@ from pipeline.stage.executor import Executor
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import LocalTransport, local_transports
 from pipeline.transport.protocol import HOST_CHANNELS
+from tests.conftest import thorough
 from tests.helpers.pipeline_harness import Job, assert_equal, cuts, run_threads, small_mlp
 from tests.unit.stage.test_equivalence import bert_job
 
@@ -69,7 +70,7 @@ def evaluate_all(executors: Sequence[Executor], count: int) -> list[dict[str, fl
 NORMS = {"clipped": {"max_norm": 0.05}, "fp16": {"amp": torch.float16}, "free": {}}
 
 
-@pytest.mark.thorough_except("1-*", "4-*")
+@thorough(except_cases=["1-*", "4-*"])
 @pytest.mark.parametrize("schedule", SCHEDULED)
 @pytest.mark.parametrize(("stages", "kind"), [*((n, "clipped") for n in range(1, 9)), (4, "fp16"), (4, "free")])
 def test_sends_follow_the_edges_and_all_buffers_end_empty(stages: int, kind: str, schedule: str) -> None:

@@ -125,7 +125,7 @@ class Scaled(Autocast):
         return self.train_with_delays() if self.job.schedule == "pipedream" else self.train()
 
 
-@pytest.mark.thorough_except("3-*")
+@thorough(except_cases=["3-*"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("schedule", SCHEDULES)
 @pytest.mark.parametrize("stages", [1, 3])
@@ -143,7 +143,7 @@ def test_pipelined_bf16_equals_unsplit_bf16_bit_for_bit(stages: int, schedule: s
     )
 
 
-@pytest.mark.thorough_except("3-*-adamw")
+@thorough(except_cases=["3-*-adamw"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("schedule", SCHEDULES)
 @pytest.mark.parametrize("stages", [1, 3])
@@ -275,7 +275,7 @@ def compiler() -> Any:
     torch._dynamo.reset()
 
 
-@pytest.mark.thorough_except("pipedream")
+@thorough(except_cases=["pipedream"])
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_compiled_stages_swap_weights_without_compiling_again(schedule: str, compiler: Any) -> None:
     options = StageOptions(compile=True, compile_backend="aot_eager")

@@ -24,6 +24,7 @@ from pipeline.stage.build import make_stage, ties_of
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import local_transports
+from tests.conftest import thorough
 from tests.helpers.pipeline_harness import OPTIMIZERS, Job, Unsplit, assert_equal, classification_batch, run_threads
 from tests.helpers.threaded_jobs import train_in_threads
 from tests.helpers.tiny_task import tiny_settings, tiny_task
@@ -284,7 +285,7 @@ def test_shared_parameters_are_found_in_lists_of_modules_and_factories(name):
     assert_equal(weights, plain_loop("three_users"), tolerance=1e-5)
 
 
-@pytest.mark.thorough_except("*-True")
+@thorough(except_cases=["*-True"])
 @pytest.mark.parametrize("recompute", [False, True])
 @pytest.mark.parametrize("name", ["three_users", "crossing", "in_place"])
 @pytest.mark.parametrize(

@@ -102,7 +102,7 @@ def test_awkward_blocks_equal_unsplit_training(reentrant, each):
     assert_equal(state, under_1f1b(job), tolerance=1e-6)
 
 
-@pytest.mark.thorough_except("gpt2", "repeated_layers", "custom_function", "unet", "checkpointed")
+@thorough(except_cases=["gpt2", "repeated_layers", "custom_function", "unet", "checkpointed"])
 @pytest.mark.parametrize("name", FAMILIES)
 def test_a_cut_model_gets_the_gradients_of_1f1b(name):
     """After one update, the momentum is the gradient."""

@@ -16,6 +16,7 @@ from pipeline.sync.compression.per_parameter import PerParameterCodec, buckets
 from pipeline.sync.compression.sign import ScaledSign
 from pipeline.sync.protocol import Part
 from pipeline.sync.registry import BUCKETING, SYNCHRONISERS
+from tests.conftest import thorough
 from tests.helpers.threaded_jobs import train_here
 from tests.integration.test_jobs import final
 
@@ -46,7 +47,7 @@ def test_non_finite_value_in_a_bucket_is_reported_by_parameter_name() -> None:
         PerParameterCodec(ScaledSign(), x, buckets(PARTS, least=99)).encode(x)
 
 
-@pytest.mark.thorough_except("ef_sgd")
+@thorough(except_cases=["ef_sgd"])
 @pytest.mark.parametrize("name", BUCKETING)
 def test_bucketing_changes_the_result_and_resumes_bitwise(tmp_path: Path, name: str) -> None:
     options: dict[str, Any] = {"sync": name, "compressor": COMPRESSORS.get(name), "task": {"train_size": 160}}

@@ -171,7 +171,7 @@ def test_base_k_reaches_the_exact_mean_for_any_number_of_replicas(replicas: int)
     )
 
 
-@pytest.mark.thorough_except("top-k-*")
+@thorough(except_cases=["top-k-*"])
 @pytest.mark.parametrize(("compressor", "expected"), [("none", 1.0), ("bf16", 1.0), ("sign", 0.46), ("top-k", 0.049)])
 def test_choco_reaches_consensus_with_the_default_step_size(compressor: str, expected: float) -> None:
     assert default_stepsize(make_compressor(compressor, Settings())) == pytest.approx(expected, rel=0.1)

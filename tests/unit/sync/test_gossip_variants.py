@@ -110,7 +110,7 @@ def test_fifty_steps_of_d2_match_the_reference() -> None:
     assert np.abs(x - start()).max() > 0.1, "it has learnt something"
 
 
-@pytest.mark.thorough_except("d2")
+@thorough(except_cases=["d2"])
 @pytest.mark.parametrize("name", EXACT)
 def test_replicas_converge_to_their_mean(name: str) -> None:
     """Without compression, whose error would shift the mean."""
@@ -126,7 +126,7 @@ def test_survivors_restart_after_losing_a_neighbour(name: str) -> None:
     test_gossip.test_survivors_restart_on_the_smaller_ring(name)
 
 
-@pytest.mark.thorough_except("bf16-*")
+@thorough(except_cases=["bf16-*"])
 @pytest.mark.parametrize(("compressor", "expected"), [("none", 1.0), ("bf16", 1.0), ("sign", 0.01)])
 def test_deep_squeeze_compression_error_barely_moves_the_weights(compressor: str, expected: float) -> None:
     """Compression error perturbs even replicas that agree and do not train."""

@@ -95,7 +95,8 @@ def staleness(
     return lacking
 
 
-@pytest.mark.parametrize("part", [0, *(pytest.param(part, marks=thorough) for part in range(1, 16))])
+@thorough(except_cases=["0"])
+@pytest.mark.parametrize("part", range(16))
 def test_staleness_stays_within_the_papers_bound(part: int) -> None:
     """s_global = (D + 1) N + s_local - 1, over random shapes and speeds."""
     for seed in range(part * 15, part * 15 + 15):

@@ -49,7 +49,7 @@ def train(trained: Trained, steps: range, rate: float, *, noise: bool = True) ->
     return trained
 
 
-@pytest.mark.thorough_except("*-top-k:0.25")
+@thorough(except_cases=["*-top-k:0.25"])
 @pytest.mark.parametrize("compressor", COMPRESSORS)
 @pytest.mark.parametrize(("name", "follow"), [("motef", 0.1), ("beer", 1.0)])
 def test_fifty_steps_match_the_reference(name: str, follow: float, compressor: str) -> None:
@@ -66,7 +66,7 @@ def test_motef_lambda_matches_the_reference_and_is_range_checked() -> None:
         make_replicas(sync="motef", motef_lambda=1.5)
 
 
-@pytest.mark.thorough_except("motef")
+@thorough(except_cases=["motef"])
 @pytest.mark.parametrize("name", ["motef", "beer"])
 def test_gossip_without_updates_preserves_the_mean(name: str) -> None:
     trained, x = make_replicas(sync=name, compressor="sign"), apart()

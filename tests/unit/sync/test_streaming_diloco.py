@@ -22,6 +22,7 @@ from pipeline.sync.model_averaging.fragments import FragmentSchedule, WeightOrde
 from pipeline.sync.model_averaging.local_sgd import LocalSgd
 from pipeline.sync.model_averaging.streaming_diloco import StreamingDiLoCo
 from pipeline.sync.protocol import Part
+from tests.conftest import thorough
 from tests.helpers.streaming_loop import StreamingLoop, fragments_of, int8, top_k
 
 SHAPES = (Size((40, 16)), Size((16,)), Size((10, 13)), Size((14,)))
@@ -124,7 +125,7 @@ def test_one_fragment_without_overlap_is_blocking_diloco() -> None:
     torch.testing.assert_close(*(run.workers[0, 0].numbers.x for run in found), atol=1e-12, rtol=0)
 
 
-@pytest.mark.thorough_except("diloco")
+@thorough(except_cases=["diloco"])
 @pytest.mark.parametrize("outer", ["diloco", "sparseloco"])
 def test_anchors_agree_two_rounds_after_a_kill_and_after_the_return(outer: str, monkeypatch: Any) -> None:
     """Kills at many moments: some break a round at one survivor only, and a replica that returns is always stale."""

@@ -18,6 +18,7 @@ from pipeline.sync.all_gather import all_gather
 from pipeline.sync.comm_ops import CommGenerator, locate
 from pipeline.sync.gradient.allreduce import AllReduce
 from pipeline.sync.registry import SYNCHRONISERS
+from tests.conftest import thorough
 from tests.helpers.threaded_jobs import train_here
 from tests.integration.test_jobs import final
 
@@ -43,7 +44,7 @@ SINGLE_PIPELINE = ("dist_async", "hetpipe")  # with several pipelines, the order
 REPEATABLE = [name for name in SYNCHRONISERS if name != "preduce"]  # preduce's groups depend on timing
 
 
-@pytest.mark.thorough_except("allreduce", "local_sgd", "ef_sgd", "hetpipe", "parallel_choco")
+@thorough(except_cases=["allreduce", "local_sgd", "ef_sgd", "hetpipe", "parallel_choco"])
 @pytest.mark.parametrize("name", REPEATABLE)
 def test_resumed_run_equals_the_uninterrupted_run(tmp_path: Path, name: str) -> None:
     pipelines = 1 if name in SINGLE_PIPELINE else 2

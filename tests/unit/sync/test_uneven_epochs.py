@@ -23,12 +23,14 @@ def train(folder: Path, name: str, *, samples: int, **more: Any) -> None:
     train_here(folder, pipelines=PIPELINES, task={"train_size": samples}, **options, **more)
 
 
-@pytest.mark.thorough_except(
-    "allreduce-two-left-over",
-    "preduce-two-left-over",
-    "adpsgd-two-left-over",
-    "local_sgd-two-left-over",
-    "hetpipe-two-left-over",
+@thorough(
+    except_cases=[
+        "allreduce-two-left-over",
+        "preduce-two-left-over",
+        "adpsgd-two-left-over",
+        "local_sgd-two-left-over",
+        "hetpipe-two-left-over",
+    ]
 )
 @pytest.mark.parametrize(
     "samples",

@@ -19,6 +19,7 @@ from pipeline.errors import UserError
 from pipeline.placement import grid
 from pipeline.train.plan import plan_run
 from pipeline.train.startup import describe_run
+from tests.conftest import thorough
 from tests.helpers.fit_script import Tied, rows
 from tests.helpers.plain_loop import EPOCHS, RECIPE, initial_model, samples, task_of
 from tests.helpers.stale_loop import StaleLoop
@@ -42,7 +43,7 @@ def plain_weights(x, labels, schedule, max_norm):
     return dict(model.state_dict())
 
 
-@pytest.mark.thorough_except("*-1-allreduce", "2bw-0.3-2-*")
+@thorough(except_cases=["*-1-allreduce", "2bw-0.3-2-*"])
 @pytest.mark.parametrize(
     ("schedule", "max_norm", "pipelines", "sync"),
     [
@@ -62,7 +63,7 @@ def test_a_run_that_drains_after_every_epoch_equals_the_plain_loop(tmp_path, sch
     torch.testing.assert_close(weights, plain_weights(x, labels, schedule, max_norm), rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.thorough_except("preduce")
+@thorough(except_cases=["preduce"])
 @pytest.mark.parametrize("sync", ["d_psgd", "preduce", "adpsgd", "dist_async"])
 def test_2bw_holds_two_versions_while_replicas_mix_their_weights(tmp_path, sync):
     values = {"pipeline": "2bw", "microbatches": 2, "partition": "4,4", "clip_grad_norm": 0.5, "epochs": 1}

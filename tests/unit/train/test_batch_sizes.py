@@ -104,8 +104,9 @@ def test_a_plan_gives_a_slow_device_a_smaller_batch_and_simulates_it():
     assert found.samples_per_s == pytest.approx(144, rel=0.01)
 
 
+@thorough(except_cases=["local"])
 @pytest.mark.integration
-@pytest.mark.parametrize("launcher", ["local", pytest.param("threads", marks=thorough)])
+@pytest.mark.parametrize("launcher", ["local", "threads"])
 def test_gradients_equal_those_of_the_joint_batch(tmp_path, launcher):
     own, file = tmp_path / "own.py", tmp_path / "weights.safetensors"
     own.write_text(PLUGIN_SOURCE)

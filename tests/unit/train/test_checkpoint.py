@@ -21,6 +21,7 @@ from torch import Tensor, nn
 
 from pipeline.checkpointing import dcp
 from pipeline.errors import PeerLost, UserError
+from tests.conftest import thorough
 
 
 def model() -> nn.Module:
@@ -135,7 +136,7 @@ def replies(ranks: list) -> list[str]:
     return got
 
 
-@pytest.mark.thorough_except("2")
+@thorough(except_cases=["2"])
 @pytest.mark.integration
 @pytest.mark.parametrize("writers", [4, 2])
 def test_a_checkpoint_of_many_stages_is_read_by_two_and_by_one(tmp_path: Path, writers: int) -> None:
@@ -216,7 +217,7 @@ def test_unfinished_checkpoint_is_ignored_and_removed_by_the_next_save(tmp_path:
     assert not unfinished.exists()
 
 
-@pytest.mark.thorough_except("2")
+@thorough(except_cases=["2"])
 @pytest.mark.integration
 @pytest.mark.parametrize("size", [1, 2])
 def test_kill_during_save_leaves_a_valid_checkpoint(tmp_path: Path, size: int) -> None:

@@ -24,6 +24,7 @@ from pipeline.errors import Preempted, UserError
 from pipeline.replicas.early_stop import BatchGate
 from pipeline.settings import Settings
 from pipeline.stage.stage import Stage
+from tests.conftest import thorough
 from tests.helpers.tiny_task import run_here, without_plots
 
 WAIT_S = 30.0
@@ -72,7 +73,7 @@ def validations(folder: Path) -> list[Any]:
     return list(json.loads((folder / "out" / "summary.json").read_text())["validations"])
 
 
-@pytest.mark.thorough_except("update")
+@thorough(except_cases=["update"])
 @pytest.mark.parametrize("during", ["update", "evaluate"])
 def test_a_signalled_run_saves_restores_the_handler_and_resumes_bit_for_bit(
     tmp_path: Path, users_handler: Callable[..., None], during: str

@@ -17,6 +17,7 @@ from torch.optim.lr_scheduler import LambdaLR, SequentialLR, StepLR
 import heturun
 from pipeline.core.extra_arguments import PROBE
 from pipeline.train import job_identity
+from tests.conftest import thorough
 from tests.helpers.fit_script import Tied, rows
 
 Compare = Callable[[Callable[[], object], Callable[[], object]], Any]
@@ -61,7 +62,7 @@ def test_other_paths_layouts_and_random_weights_are_admitted_and_measured(compar
     assert all(speed > 1e6 and memory > 1e6 for speed, memory in answer["devices"])
 
 
-@pytest.mark.thorough_except("*the model differs0", "*its training samples*", "*--learning-rate*")
+@thorough(except_cases=["*the model differs0", "*its training samples*", "*--learning-rate*"])
 @pytest.mark.parametrize(
     ("newcomer", "expected"),
     [
@@ -89,7 +90,7 @@ def with_own_objects(kind: Any = torch.optim.AdamW, *, warmup: int = 4, gamma: f
     return fit(model, optimizer=optimizer, scheduler=SequentialLR(optimizer, parts, [8]))
 
 
-@pytest.mark.thorough_except("change0-*", "change2-*")
+@thorough(except_cases=["change0-*", "change2-*"])
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
@@ -112,7 +113,7 @@ def test_all_reduce_that_requires_encryption_admits_no_host_without_a_tunnel(com
     assert "--no-encryption is given" in compare(fit(), fit(no_encryption=True))["problem"]
 
 
-@pytest.mark.thorough_except("meta")
+@thorough(except_cases=["meta"])
 @pytest.mark.parametrize("device", ["cpu", "meta"])
 def test_initial_weights_are_compared_by_value(compare: Compare, device: str) -> None:
     def layers() -> nn.Module:

@@ -94,11 +94,12 @@ def test_a_model_with_masks_is_saved_and_resumed_bit_for_bit():
     assert steps() == [4, 8, 12]
 
 
+@thorough(except_cases=["stop-*"])
 @pytest.mark.parametrize(
     ("name", "value", "saved"),
     [("extreme", math.inf, True), ("extreme", math.nan, False), ("norm.running_var", math.inf, False)],
 )
-@pytest.mark.parametrize("errors", [pytest.param("warn", marks=thorough), "stop"])
+@pytest.mark.parametrize("errors", ["warn", "stop"])
 def test_a_buffer_that_diverges_is_not_checkpointed_but_the_final_weights_are_rescued(name, value, saved, errors):
     class Spoiling(Masked):
         def forward(self, x):
@@ -120,7 +121,7 @@ def test_a_buffer_that_diverges_is_not_checkpointed_but_the_final_weights_are_re
 # --- repeated commands
 
 
-@pytest.mark.thorough_except("there")
+@thorough(except_cases=["there"])
 @pytest.mark.parametrize("old", ["there", "deleted", "a checkpoint"])
 def test_a_requeued_job_continues_in_its_new_directory(old, capsys):
     fit(epochs=1, checkpoint="old")
@@ -159,7 +160,7 @@ DAMAGES = {
 }
 
 
-@pytest.mark.thorough_except("*12, 8*tensors cut")
+@thorough(except_cases=["*12, 8*tensors cut"])
 @pytest.mark.parametrize("damage", DAMAGES)
 @pytest.mark.parametrize("damaged", [[12], [12, 8]], ids=str)
 def test_a_bare_resume_falls_back_from_damaged_checkpoints_and_sets_them_aside(damage, damaged, capsys):
@@ -223,7 +224,7 @@ def test_replicas_keep_their_part_of_a_spared_checkpoint_and_survive_its_damage(
 # --- other data
 
 
-@pytest.mark.thorough_except("labels")
+@thorough(except_cases=["labels"])
 @pytest.mark.parametrize("other", [(X.flip(0), Y), (X, (Y + 1) % 3)], ids=["inputs", "labels"])
 def test_a_later_fit_resumes_only_on_the_same_data_and_a_new_process_warns(other, monkeypatch, capsys):
     command = {"checkpoint": "ck", "resume": ""}
@@ -315,7 +316,7 @@ def as_released(values):
     values["states"]["scheduler"] = {key: values["states"]["scheduler"][key] for key in ("update", "state")}
 
 
-@pytest.mark.thorough_except("False-one cycle")
+@thorough(except_cases=["False-one cycle"])
 @pytest.mark.parametrize("name", SCHEDULERS)
 @pytest.mark.parametrize("released", [False, True])
 def test_a_scheduler_that_is_sized_for_fewer_pipelines_goes_on_at_the_position_in_the_data(name, released):
@@ -417,7 +418,7 @@ class Unstorable(Stateful):
         return {"at": self.at, "decoder": object()}
 
 
-@pytest.mark.thorough_except("Stream", "Stateful")
+@thorough(except_cases=["Stream", "Stateful"])
 @pytest.mark.parametrize("kind", [Stream, Stateful, Sticky, Sized, Inexact, Unstorable])
 def test_a_stream_resumes_bit_for_bit_and_from_its_state_if_that_is_exact(kind, monkeypatch):
     monkeypatch.setattr(streams, "BOOKMARK_SHARE", math.inf)

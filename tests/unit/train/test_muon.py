@@ -140,12 +140,13 @@ def test_a_joining_replica_gets_the_state_of_both_optimisers(tmp_path, monkeypat
         assert {len(state) for state in joiner.stage.optimizer_states} == {1, 3}
 
 
+@thorough(except_cases=["sync0"])
 @pytest.mark.parametrize(
     "sync",
     [
         {"sync": "local_sgd", "local_steps": 2, "sync_momentum": "average"},
-        pytest.param({"sync": "dist_sync"}, marks=thorough),
-        pytest.param({"sync": "allreduce"}, marks=thorough),
+        {"sync": "dist_sync"},
+        {"sync": "allreduce"},
     ],
 )
 def test_replicas_with_equal_samples_equal_the_plain_loop(tmp_path, monkeypatch, sync):

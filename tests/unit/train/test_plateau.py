@@ -48,7 +48,7 @@ def final_tensors(folder: Path, **options: Any) -> list[torch.Tensor]:
     return [tensor for _, tensor in sorted(final(folder / "ck").items())]
 
 
-@pytest.mark.thorough_except("allreduce")
+@thorough(except_cases=["allreduce"])
 @pytest.mark.parametrize("sync", ["allreduce", "parallel_choco"])
 def test_plateau_run_matches_the_equivalent_step_schedule_also_after_resume(tmp_path: Path, sync: str) -> None:
     known = final_tensors(tmp_path / "step", sync=sync, lr_schedule="step", lr_milestones=(3, 5))

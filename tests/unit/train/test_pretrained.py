@@ -95,10 +95,9 @@ WRITERS: dict[str, Callable[[dict[str, Tensor], Path], object]] = {
 }
 
 
+@thorough(except_cases=["counts2-*"])
 @pytest.mark.parametrize("name", WRITERS)
-@pytest.mark.parametrize(
-    "counts", [pytest.param((10,), marks=thorough), pytest.param((3, 7), marks=thorough), (2, 3, 3, 2)]
-)
+@pytest.mark.parametrize("counts", [(10,), (3, 7), (2, 3, 3, 2)])
 def test_torchvision_resnet_reproduces_its_logits_in_any_number_of_stages(
     tmp_path: Path, name: str, counts: tuple[int, ...]
 ) -> None:

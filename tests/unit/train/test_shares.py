@@ -89,8 +89,9 @@ def fit(folder, workers, *flags, **keywords):
     return load_file(folder / "model.safetensors")
 
 
+@thorough(except_cases=["1"])
 @pytest.mark.integration
-@pytest.mark.parametrize("stages", [1, pytest.param(2, marks=thorough)])
+@pytest.mark.parametrize("stages", [1, 2])
 def test_all_reduce_with_shares_equals_a_plain_loop(tmp_path, stages):
     found = fit(tmp_path, 2 * stages, "--placement", f"{stages}x2", microbatches=[5, 2], epochs=2)
     expected, _ = script.plain_loop(torch.tensor(script.ORDER).split(16) * 2)

@@ -20,6 +20,7 @@ from pipeline.data.epochs import StepSchedule
 from pipeline.errors import UserError
 from pipeline.models.layered import build_whole, load_full_state
 from pipeline.models.mlp import mlp
+from tests.conftest import thorough
 from tests.helpers.tiny_task import Points, losses, run_here, tiny_settings
 
 
@@ -30,7 +31,7 @@ def state(directory: Path, step: int) -> dict[str, torch.Tensor]:
     return tensors
 
 
-@pytest.mark.thorough_except("pipedream", "1f1b")
+@thorough(except_cases=["pipedream", "1f1b"])
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b", "interleaved", "pipedream", "dp"])
 def test_the_same_seed_gives_the_same_curve_twice(tmp_path: Path, schedule: str) -> None:
     for name in ("a", "b"):
@@ -41,7 +42,7 @@ def test_the_same_seed_gives_the_same_curve_twice(tmp_path: Path, schedule: str)
     assert losses(tmp_path / "c") != losses(tmp_path / "a")
 
 
-@pytest.mark.thorough_except("sgd-3")
+@thorough(except_cases=["sgd-3"])
 @pytest.mark.parametrize(
     ("optimizer", "stop"),
     [

@@ -103,7 +103,6 @@ def hand_written(model):
 
 
 RECIPES = [one_cycle, sequential, plateau, hand_written]
-QUICK_RECIPES = [each if each is hand_written else pytest.param(each, marks=thorough) for each in RECIPES]
 
 
 def plain_loop(model, optimizer, scheduler, updates=UPDATES):
@@ -181,7 +180,7 @@ def test_an_optimiser_keeps_its_state_before_and_after_fit(tmp_path):
     assert_close(model.state_dict(), expected(one_cycle))
 
 
-@pytest.mark.thorough_except("one_cycle")
+@thorough(except_cases=["one_cycle"])
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_a_checkpoint_of_one_stage_resumes_on_two_stages_and_two_replicas(tmp_path, monkeypatch, recipe):
     first, second = Net(), Net()
@@ -192,7 +191,8 @@ def test_a_checkpoint_of_one_stage_resumes_on_two_stages_and_two_replicas(tmp_pa
     assert_close(weights_of(trainers[2:]), expected(recipe))
 
 
-@pytest.mark.parametrize("recipe", QUICK_RECIPES)
+@thorough(except_cases=["*hand_written*"])
+@pytest.mark.parametrize("recipe", RECIPES)
 def test_a_joining_replica_gets_the_optimiser_and_the_scheduler(tmp_path, monkeypatch, recipe):
     old, new = Net(), Net()
     donors = fit_in_threads(tmp_path, monkeypatch, old, *recipe(old), max_steps=4)
@@ -217,9 +217,8 @@ def test_optimizer_object_matches_the_built_in_optimizer_under_weight_stashing(t
     assert_close(weights_of(own), weights_of(built_in))
 
 
-@pytest.mark.parametrize(
-    "options", [{"sync": "dist_sync"}, {"preduce": True}, pytest.param({"local_sgd": True}, marks=thorough)], ids=str
-)
+@thorough(except_cases=["*dist_sync*", "*preduce*"])
+@pytest.mark.parametrize("options", [{"sync": "dist_sync"}, {"preduce": True}, {"local_sgd": True}], ids=str)
 def test_optimizer_and_scheduler_step_once_per_update_under_each_synchroniser(tmp_path, monkeypatch, options):
     model, steps = Net(), []
     optimizer, scheduler = one_cycle(model)
@@ -293,7 +292,7 @@ def wrong(params):
 """
 
 
-@pytest.mark.thorough_except("by_name-*")
+@thorough(except_cases=["by_name-*"])
 @pytest.mark.parametrize(
     ("name", "options", "build"),
     [

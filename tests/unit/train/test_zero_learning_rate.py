@@ -43,14 +43,15 @@ def assert_unchanged(export):
     torch.testing.assert_close(load_file(export), initial, rtol=0, atol=1e-6)
 
 
-@pytest.mark.thorough_except("sgd", "adamw", "muon", "lamb")
+@thorough(except_cases=["sgd", "adamw", "muon", "lamb"])
 @pytest.mark.parametrize("options", ALONE, ids=named)
 def test_no_optimizer_or_schedule_moves_the_weights(tmp_path, options):
     run_here(tmp_path, learning_rate=0.0, export=str(tmp_path / "w"), **options)
     assert_unchanged(tmp_path / "w")
 
 
-@pytest.mark.parametrize("options", [*DIVIDING, *(pytest.param(each, marks=thorough) for each in EVERY)], ids=named)
+@thorough(except_cases=[named(options) for options in DIVIDING])
+@pytest.mark.parametrize("options", [*DIVIDING, *EVERY], ids=named)
 def test_no_synchroniser_moves_the_weights(tmp_path, options):
     train_here(tmp_path, pipelines=2, task={"train_size": 48}, learning_rate=0.0, export=str(tmp_path / "w"), **options)
     assert_unchanged(tmp_path / "w")
