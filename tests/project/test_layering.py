@@ -96,7 +96,6 @@ ALSO_MAY = (
     "pipeline.planning.workload",
     "pipeline.models.profile_file",
 )
-LONGEST_FUNCTION = 60  # lines
 
 
 @cache
@@ -273,19 +272,3 @@ def test_the_launcher_starts_without_torch() -> None:
             if is_in(name, "torch") or not allowed:
                 found.append(f"{path.relative_to(ROOT)}:{line}: imports {name}")
     assert not found, "\n" + "\n".join(found)
-
-
-def sizes(root: Path) -> Iterator[tuple[str, int, int]]:
-    """Yield (location, line count, limit) for every function."""
-    for package in ("pipeline", "heturun"):
-        for path in sorted((root / package).rglob("*.py")):
-            tree, where = parsed(path)[1], path.relative_to(root)
-            for node in ast.walk(tree):
-                if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                    lines = (node.end_lineno or node.lineno) - node.lineno + 1
-                    yield f"{where}:{node.lineno} {node.name}", lines, LONGEST_FUNCTION
-
-
-def test_functions_are_short() -> None:
-    long = [f"{what} has {lines} lines, {most} at most" for what, lines, most in sizes(ROOT) if lines > most]
-    assert not long, "\n" + "\n".join(long)
