@@ -18,6 +18,7 @@ from pipeline.api.own_module import redirect_dispatch_hooks
 from pipeline.cluster.stage_link import CONNECTING, StageLink
 from pipeline.errors import PeerLost, UserError
 from pipeline.models.modes import saved_modes
+from pipeline.models.quantised import move_attached
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.tensor_access import tensors_in
 from pipeline.report.trackers import CLOSE_S
@@ -154,8 +155,18 @@ def _evaluating(model: nn.Module, device: torch.device | None) -> Iterator[None]
         model.eval()
         if device is not None:
             redirect_dispatch_hooks(model, device, undo)
-            for tensor in (*model.parameters(), *model.buffers()):
-                if not tensor.is_meta and tensor.device != device:
-                    undo.callback(setattr, tensor, "data", tensor.data)
-                    tensor.data = tensor.data.to(device)
+            _move_stage(model, device, undo)
         yield
+
+
+def _move_stage(model: nn.Module, device: torch.device, undo: ExitStack) -> None:
+    """Move this rank's weights, buffers and quantisation scales to `device`, until `undo` closes."""
+    tensors = (*model.parameters(), *model.buffers())
+    elsewhere = [tensor for tensor in tensors if not tensor.is_meta and tensor.device != device]
+    if not elsewhere:
+        return
+    undo.callback(move_attached, model)  # it runs once the weights are back
+    for tensor in elsewhere:
+        undo.callback(setattr, tensor, "data", tensor.data)
+        tensor.data = tensor.data.to(device)
+    move_attached(model)
