@@ -53,6 +53,12 @@ __getattr__ = exports(
     },
 )
 
+_is_srun_task = os.environ.get("SLURM_STEP_NUM_TASKS", "1") != "1"
+if _is_srun_task or os.environ.keys() & {"RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID"}:
+    from pipeline.cluster.early_device import select_gpu_early
+
+    select_gpu_early()  # a worker of any launcher, whose script may load its model next
+
 if STARTED_FOR in os.environ and "RANK" in os.environ:  # a worker, whose script may build TrainingArguments next
     from pipeline.cluster.accelerate_state import prepare_worker
 

@@ -11,10 +11,9 @@ import json
 import os
 import socket
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cache, wraps
-from importlib.machinery import ModuleSpec, PathFinder
 from itertools import count
 from types import ModuleType
 from typing import Any
@@ -22,6 +21,7 @@ from typing import Any
 from pipeline.cluster.exit_handler import control_channel
 from pipeline.cluster.rank_info import identify
 from pipeline.core.extra_arguments import STARTED_FOR
+from pipeline.core.import_hooks import when_imported
 
 STATE_MODULE = "accelerate.state"
 # After these waits for the main process, the others do its work themselves. An elastic job may have lost it.
@@ -32,12 +32,8 @@ _BLOCKS = count()  # numbers the blocks that the main process runs first
 
 def prepare_worker() -> None:
     """Adapt Accelerate as soon as the script imports it, unless the user has given it a port for its own group."""
-    if "MASTER_PORT" in os.environ:
-        return
-    if STATE_MODULE in sys.modules:
-        _adapt(sys.modules[STATE_MODULE])
-    else:
-        sys.meta_path.insert(0, _StateFinder())
+    if "MASTER_PORT" not in os.environ:
+        when_imported(STATE_MODULE, _adapt)
 
 
 def take_over() -> None:
@@ -51,20 +47,6 @@ def take_over() -> None:
     if dist.is_initialized():
         dist.destroy_process_group()
     _make_single(module.PartialState())
-
-
-class _StateFinder:
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path) if name == STATE_MODULE else None
-        if spec is not None and spec.loader is not None:
-            execute = spec.loader.exec_module
-
-            def execute_and_adapt(module: ModuleType) -> None:
-                execute(module)
-                _adapt(module)
-
-            vars(spec.loader)["exec_module"] = execute_and_adapt
-        return spec
 
 
 @cache

@@ -25,7 +25,7 @@ from pipeline.cluster.tunnel import bind_to_tunnel
 from pipeline.errors import UserError
 from pipeline.placement import Placement
 
-_MPI_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "PMIX_RANK", "PMI_RANK")
+MPI_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "PMIX_RANK", "PMI_RANK")
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
 _SLURM_FIRST_PORT, _SLURM_PORTS = 20000, 10000  # below the ephemeral port range
 
@@ -85,12 +85,12 @@ def identify(environment: Mapping[str, str], *, hostname: str) -> RankInfo:
 
 def under_mpi(environment: Mapping[str, str]) -> bool:
     """Return whether an MPI launcher started this process; otherwise importing mpi4py would start a singleton MPI."""
-    return any(sign in environment for sign in _MPI_VARIABLES)
+    return any(sign in environment for sign in MPI_VARIABLES)
 
 
 def _open_mpi_under_pmi2(environment: Mapping[str, str]) -> bool:
     """Return whether `srun --mpi=pmi2` started this process for Open MPI, which needs PMIx instead."""
-    pmi2 = [name for name in _MPI_VARIABLES if name in environment] == ["PMI_RANK"] and "PMI_JOBID" in environment
+    pmi2 = [name for name in MPI_VARIABLES if name in environment] == ["PMI_RANK"] and "PMI_JOBID" in environment
     path = os.pathsep.join([os.path.dirname(sys.executable), environment.get("PATH", "")])
     return pmi2 and slurm_env.step_tasks(environment) > 0 and shutil.which("ompi_info", path=path) is not None
 

@@ -31,6 +31,7 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from pipeline.cluster.cpu_limits import available_cores, cgroup_cpu_quota
 from pipeline.cluster.devices import choose_device, cuda_device_count, layout_device
+from pipeline.cluster.early_device import end_early_selection
 from pipeline.cluster.exit_handler import abort_mpi, control_channel, is_secondary, report_failures
 from pipeline.cluster.json_collectives import broadcast_value, gather_values_at
 from pipeline.cluster.progress import ProgressDeadline, naming_stalled_phases, wait_for_keys
@@ -180,6 +181,7 @@ class World:
         self.device, self.shares_gpu = provisional.device, provisional.shared
         self.device_option: str | None = None  # the value of --device
         self._device_selected = False
+        self.amp_source = "flag"  # or "keyword" or "trainer": where the user sets mixed precision, for remedies
         self.oversubscribed = me.local_size > len(available_cores())  # if so, busy-waiting must be avoided
         self.uses_nccl = False  # whether replicas may all-reduce with NCCL; set by connect()
         self._hosts = tuple(worker.device.host for worker in self._workers)
@@ -209,7 +211,9 @@ class World:
         """
         if self._device_selected:
             return
-        self._device_selected, self.device_option = True, option
+        self._device_selected = True
+        self.device_option = option
+        end_early_selection()
         if "HETURUN_ELSEWHERE" in os.environ and option != "cpu":  # a dry run for another host, with other GPUs
             return
         choice = choose_device(option, self.placement, self.identity)

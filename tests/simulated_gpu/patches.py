@@ -35,6 +35,9 @@ def install(properties: machine.Machine) -> None:
 
     threading.Thread._bootstrap_inner = bootstrap_with_mode
     _enter_mode()
+    for call, _ in torch.cuda._queued_calls:  # as when CUDA starts; torch's own need the driver
+        if not call.__module__.startswith("torch."):
+            call()
 
 
 def _enter_mode() -> None:
