@@ -45,10 +45,13 @@ def _report(kind: type[BaseException], error: BaseException, trace: TracebackTyp
         raise error
 
 
-def join_job(options: Options) -> World:
+def join_job(options: Options, *, amp_source: str = "keyword") -> World:
     """Return this process's `World`, which has not selected its device yet. Only under mpirun are peers contacted.
 
     Without a layout, every process is a pipeline of one stage.
+
+    Args:
+        amp_source: as `World.amp_source`, unless --amp overrides the script.
 
     Raises:
         UserError: the options disagree with the processes that were started.
@@ -63,6 +66,7 @@ def join_job(options: Options) -> World:
     has_default = me.size > 1 and (directory / DEFAULT_FILE).is_file()
     spec = settings.placement or (None if has_default else f"1x{me.size}")
     world = join_world(spec, timeout_s=deadline(settings), directory=directory)
+    world.amp_source = "flag" if "amp" in options.flags else amp_source
     world.counts_runs = me.launcher != "nobody"
     world.earlier_runs = next(_RUNS) if world.counts_runs else 0
     _check_may_run_again(settings, world)

@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -55,6 +55,7 @@ from pipeline.train.microbatch_choice import with_microbatches
 from pipeline.train.output_paths import check_outputs_writable, rank_outputs
 from pipeline.train.partitioning import choose_partitions, resolve_partitions
 from pipeline.train.plan import NO_SLOWDOWNS, RunPlan, Task, plan_run, with_launch_order
+from pipeline.train.precision import warn_of_emulated_bfloat16
 from pipeline.train.preflight import check_weights
 from pipeline.train.profiling.memory_check import check_memory, log_memory_estimate
 from pipeline.train.profiling.memory_model import MemoryModel
@@ -196,6 +197,7 @@ def plan_and_check(
         check_memory(plan, memory, profile=profile)
     collectives.connect()
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))  # now the same on all ranks
+    warn_of_emulated_bfloat16(task, settings.amp, world, collectives)
     check_same_data(task, collectives)
     check_stages(plan, task, collectives)
     if trains:
@@ -211,6 +213,8 @@ def dry_run(settings: Settings, task: Task, world: World) -> None:
     """Log the plan of the run and its memory estimate, without contacting other ranks or writing a file."""
     elsewhere = "HETURUN_ELSEWHERE" in os.environ
     check_weights(settings, task, elsewhere=elsewhere)
+    if not elsewhere:
+        warn_of_emulated_bfloat16(task, settings.amp, world, None)
     if settings.profile and not Path(settings.profile).exists():
         settings = replace(settings, profile=None)
     memory, resumed = MemoryModel(task, world, elsewhere=elsewhere), settings.resume_directory
@@ -330,17 +334,6 @@ def set_up_device(settings: Settings, world: World) -> None:
     if world.device.type == "cuda":
         torch.cuda.set_device(world.device)
         configure_cuda(tf32=settings.tf32, cudnn_benchmark=settings.cudnn_benchmark)
-        if settings.amp == "bf16":
-            _warn_if_bf16_is_emulated(world.device, world.host)
-
-
-@cache  # once for each GPU
-def _warn_if_bf16_is_emulated(device: torch.device, host: str) -> None:
-    if torch.cuda.get_device_capability(device) < (8, 0):
-        logger.warning(
-            f"warning: --amp bf16: {device} of {host} ({torch.cuda.get_device_name(device)}) is older than Ampere and "
-            "only emulates bfloat16, which is slow; give --amp fp16"
-        )
 
 
 def with_activation_compression(

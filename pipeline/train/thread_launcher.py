@@ -104,4 +104,5 @@ def _world_of(world: World, rank: int) -> World:
     )
     thread_world = World(identity, placement, timeout_s=world.timeout_s, control=world.control)
     thread_world.select_device(world.device_option, quiet=True)
+    thread_world.amp_source = world.amp_source
     return thread_world

@@ -17,7 +17,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from pipeline.core.log import get_logger
 from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel
@@ -26,9 +25,8 @@ from pipeline.settings import Settings
 from pipeline.stage.json_state import decode, dtype_name, dtype_named, encode
 from pipeline.stage.optim.base import OptimizerFactory
 from pipeline.stage.optim.bound import MEMBER_LISTS, BoundOptimizer, OptimizerBinder
-from pipeline.stage.optim.checks import check_independent_updates, loses_small_updates
+from pipeline.stage.optim.checks import check_independent_updates
 from pipeline.stage.optim.plugin import PluginOptimizer
-from pipeline.stage.optim.rounding import DROPPED_BITS
 from pipeline.stage.optim.state import STEP, allocate_state
 from pipeline.stage.optim.user import UserOptimizer, describe
 from pipeline.stage.rng import GENERATOR_LOCK
@@ -36,8 +34,6 @@ from pipeline.stage.weights import Weights
 from pipeline.sync import make_synchroniser
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.train.lr.schedules import make_optimizer_factory
-
-logger = get_logger(__name__)
 
 VALUES = "values-json"
 WRAPPERS = "tensor subclasses"  # among those values: key -> the description of a quantised tensor
@@ -84,22 +80,6 @@ def check_splittable(bound: BoundOptimizer | None, *, workers: int) -> None:
     if bound is not None and workers > 1:
         with GENERATOR_LOCK:
             check_independent_updates(bound.optimizer)
-
-
-def warn_of_lost_updates(bound: BoundOptimizer | None, weights: Weights) -> None:
-    """Warn if a user's optimiser trains 16-bit weights, and rounds their small updates away."""
-    if bound is None:
-        return
-    slots = [weights.slots[slot] for slot in bound.groups() if weights.parameters[slot].requires_grad]
-    narrow = next((slot for slot in slots if slot.dtype in DROPPED_BITS), None)
-    with GENERATOR_LOCK:
-        if narrow is None or not loses_small_updates(bound.optimizer, narrow.dtype, weights.device):
-            return
-    logger.warning(
-        f"warning: {narrow.name} is {dtype_name(narrow.dtype)}, so {type(bound.optimizer).__name__} loses every update "
-        f"below about {torch.finfo(narrow.dtype).eps / 4:.2%} of a weight; choose a built-in optimiser such as "
-        'optimizer="adamw", or one with stochastic rounding, or load the model in float32 and give --amp bf16'
-    )
 
 
 def check_same_optimizer(states: Mapping[str, Any], user: UserOptimizer | None, *, directory: str) -> None:

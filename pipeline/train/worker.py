@@ -55,6 +55,7 @@ from pipeline.train.interrupts import Interrupts
 from pipeline.train.lr.scheduler import LRScheduler
 from pipeline.train.lr.user_scheduler import UserLRScheduler
 from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Split, Task, is_stream
+from pipeline.train.precision import check_16_bit_updates
 from pipeline.train.section_check import check_sections
 from pipeline.train.stateful import (
     LaggedNormState,
@@ -66,7 +67,7 @@ from pipeline.train.stateful import (
     UpdatesState,
     WeightsState,
 )
-from pipeline.train.user_optimizer import UserOptimizerState, check_splittable, choose_optimizer, warn_of_lost_updates
+from pipeline.train.user_optimizer import UserOptimizerState, check_splittable, choose_optimizer
 from pipeline.train.validation import run_interruptible_validation, run_validation, validation_hooks
 from pipeline.transport import device_waiter
 from pipeline.transport.protocol import Transport
@@ -331,8 +332,7 @@ class Worker(ABC):
             other_ties=self.plan.all_ties,
         )
         check_splittable(stage.user_optimizer, workers=max(self.world.placement.depths))
-        if self.world.pipeline == 0:
-            warn_of_lost_updates(stage.user_optimizer, stage.weights)
+        check_16_bit_updates(stage.user_optimizer, stage.weights, self.world)
         if stage.weights.views and settings.synchroniser in SERVED:
             view, base = (stage.weights.slots[slot].name for slot in next(iter(stage.weights.views.items())))
             raise UserError(

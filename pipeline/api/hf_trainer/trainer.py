@@ -536,7 +536,7 @@ def _join(args: Any) -> World:
     checks.check_arguments(args)
     options = resolve_options(checks.options_of(args), [])
     checks.check_options(options)
-    world = join_job(options)
+    world = join_job(options, amp_source="trainer")
     for_this_attempt(options.settings, world)  # refuses what --replan cannot do
     with logging_rank(world.rank):
         set_up_device(options.settings, world)

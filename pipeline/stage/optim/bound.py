@@ -33,6 +33,9 @@ class BoundOptimizer:
         parameters: per slot of `weights`, the object by which the optimiser knows the parameter.
         scheduler: the optimiser's; the trainer steps it.
         lr_factors: per group, its rate as a multiple of the run's; None if the groups' rates are not the run's to set.
+
+    Attributes:
+        refusal: why the optimiser must not step these weights, if so.
     """
 
     def __init__(
@@ -45,6 +48,7 @@ class BoundOptimizer:
         lr_factors: Sequence[float] | None = None,
     ) -> None:
         self.optimizer, self.scheduler, self.lr_factors = optimizer, scheduler, lr_factors
+        self.refusal: str | None = None
         self._weights, self._parameters = weights, tuple(parameters)
         self._slot_of = {id(parameter): slot for slot, parameter in enumerate(parameters)}  # a tensor's hash is slow
         self._placed: object = None  # the `optimizer.state` whose tensors are on the stage's device
@@ -72,8 +76,10 @@ class BoundOptimizer:
         """Call the optimiser's `step` once, hooks included, with the accumulated gradients on the newest weights.
 
         Raises:
-            UserError: it asks for a closure.
+            UserError: it asks for a closure, or there is a `refusal`.
         """
+        if self.refusal is not None:
+            raise UserError(self.refusal)
         weights = self._weights
         if self.lr_factors is not None:
             for group, factor in zip(self.optimizer.param_groups, self.lr_factors, strict=True):

@@ -1,11 +1,12 @@
-"""Check that a user's optimiser can be split over stages, and that it keeps small updates of 16-bit weights."""
+"""Check that a user's optimiser can be split over stages, and how it updates 16-bit weights."""
 
 from __future__ import annotations
 
 import inspect
+import math
 import sys
-from collections.abc import Mapping
-from contextlib import nullcontext
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -21,6 +22,8 @@ from pipeline.stage.optim.copies import copy_optimizer
 PROBE_STEPS = 6  # step-size estimators such as Prodigy's need a few to respond
 PROBE_WIDTH = 4  # the largest dimension of a stand-in parameter
 PROBE_RATE, ROUNDING_STEPS = 1e-3, 16  # enough steps for a compensated sum to reach the last digit
+SMALL_GRADIENT = 1e-3  # a usual size, whose share of Adam's second moment is 0 in float16
+OVERSHOOT_WIDTH = 256  # the largest dimension of a stand-in whose size decides what state it gets
 REMEDY = "choose one that updates each parameter by itself, such as AdamW"
 
 
@@ -90,13 +93,51 @@ def loses_small_updates(optimizer: Optimizer, dtype: torch.dtype, device: torch.
     """
     if type(optimizer).__module__.startswith(("torch.optim.", "bitsandbytes.")):
         return True
-    eager = torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
     try:
-        with without_hooks((_global_optimizer_pre_hooks, _global_optimizer_post_hooks)), eager, seeded(0):
+        with _probing():
             largest = max(_steps(optimizer, torch.float32, device, PROBE_RATE))
             return not any(_steps(optimizer, dtype, device, PROBE_RATE * torch.finfo(dtype).eps / 4 / largest))
     except Exception:  # nothing shows that it keeps them
         return True
+
+
+def float16_overshoot(optimizer: Optimizer, group: int, shape: Sequence[int], device: torch.device) -> float:
+    """Return how many times further a copy moves a float16 weight than a float32 one, with one group's options.
+
+    The gradient is small and then zero, like that of a rare token's embedding. The caller holds the generators' lock.
+    """
+    shape = [min(size, OVERSHOOT_WIDTH) for size in shape]
+
+    def distance(dtype: torch.dtype) -> float:
+        probe, _ = copy_optimizer(optimizer, None, fresh=True)
+        weight = nn.Parameter(torch.zeros(shape, dtype=dtype, device=device))
+        options = probe.param_groups[group]
+        options["params"] = [weight]
+        probe.param_groups = [options]
+        if options.get("lr") is not None:  # a warm-up starts at 0
+            options["lr"] = torch.tensor(PROBE_RATE) if isinstance(options["lr"], Tensor) else PROBE_RATE
+        for gradient in (SMALL_GRADIENT, 0.0):
+            weight.grad = torch.full_like(weight, gradient)
+            probe.step()
+        return float(weight.detach().abs().max())
+
+    try:
+        with _probing():
+            expected = distance(torch.float32)
+            moved = distance(torch.float16)
+    except Exception:  # it runs only on its real parameters, and `loses_small_updates` then leads to a warning
+        return 1.0
+    if not 0 < expected < math.inf:
+        return 1.0
+    return moved / expected if math.isfinite(moved) else math.inf
+
+
+@contextmanager
+def _probing() -> Iterator[None]:
+    """Let copies of an optimiser step without global hooks, compilation or the run's random numbers."""
+    eager = torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
+    with without_hooks((_global_optimizer_pre_hooks, _global_optimizer_post_hooks)), eager, seeded(0):
+        yield
 
 
 def _steps(optimizer: Optimizer, dtype: torch.dtype, device: torch.device, rate: float) -> list[float]:
