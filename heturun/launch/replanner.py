@@ -64,6 +64,8 @@ class Replanner:
         self._forecast_links: Sequence[LinkCost] = ()
         self._offers: dict[Device, Offer] = {}  # of all devices that have had a worker
         self._host_memory: dict[str, float] = {}  # which CPU workers divide
+        self._admitted_memory: dict[str, tuple[float, ...]] = {}  # the latest `Member.memory` of each joined host
+        self._free_memory: dict[Device, float] = {}  # of each GPU, when its last worker started
         self.begin(launch)
 
     def begin(self, launch: Launch) -> None:
@@ -87,6 +89,8 @@ class Replanner:
             device = replace(self._running[event.rank], kind="gpu" if report.is_gpu else "cpu")  # --device decides
             if not report.is_gpu:
                 self._host_memory[device.host] = report.memory_bytes * sum(d.host == device.host for d in self._running)
+            if report.free_bytes is not None:
+                self._free_memory[device] = report.free_bytes
             before = self._offers.get(device, Offer(device))
             speed = before.speed or report.speed  # the observed slowdown is relative to the first benchmark
             self._offers[device] = before._replace(memory_bytes=report.memory_bytes, speed=speed)
@@ -174,9 +178,23 @@ class Replanner:
         unused = (Device(node.host, kind, index) for index in indices if Device(node.host, kind, index) not in usable)
         devices = [*usable, *islice(unused, node.workers)][: node.workers]
         offers = [self._offers.get(each) or _unmeasured(each, member, workload) for each in devices]
-        if on_gpus or node.host not in self._host_memory:
-            return offers
-        return [each._replace(memory_bytes=self._host_memory[node.host] / len(offers)) for each in offers]
+        if not on_gpus and node.host in self._host_memory:
+            offers = [offer._replace(memory_bytes=self._host_memory[node.host] / len(offers)) for offer in offers]
+        if member.memory:
+            offers = self._within_free_memory(offers, node.host, member.memory)
+        return offers
+
+    def _within_free_memory(self, offers: Sequence[Offer], host: str, admitted: tuple[float, ...]) -> list[Offer]:
+        """Limit a joined host's offers to what its owner's programs leave, by the latest measurement of each device."""
+        if self._admitted_memory.setdefault(host, admitted) != admitted:  # it has joined again since its last workers
+            self._admitted_memory[host] = admitted
+            self._free_memory = {device: free for device, free in self._free_memory.items() if device.host != host}
+        limited = []
+        for offer in offers:
+            at_admission = admitted[min(offer.device.index, len(admitted) - 1)]
+            free_bytes = self._free_memory.get(offer.device, at_admission)
+            limited.append(offer._replace(memory_bytes=min(free_bytes, offer.memory_bytes or free_bytes)))
+        return limited
 
 
 def _with_links(workload: Workload, links: Sequence[LinkCost]) -> Workload:

@@ -42,11 +42,16 @@ class Layout(NamedTuple):
 
 
 class DeviceReport(NamedTuple):
-    """A worker's share of its device's memory, and the device's FLOP/s in a matrix product."""
+    """A worker's share of its device's memory, and the device's FLOP/s in a matrix product of the job's precision.
+
+    Attributes:
+        free_bytes: what other programs leave of a GPU that the worker does not share.
+    """
 
     memory_bytes: float
     speed: float
     is_gpu: bool
+    free_bytes: float | None = None
 
     def to_json(self) -> str:
         return json.dumps(self._asdict())
@@ -55,7 +60,12 @@ class DeviceReport(NamedTuple):
     def from_json(text: str) -> DeviceReport:
         """The inverse of `to_json`; raises `ValueError` for other text."""
         given = JsonFields(parse_json(text), "device report", DeviceReport._fields)
-        return DeviceReport(_positive(given, "memory_bytes"), _positive(given, "speed"), given["is_gpu"] is True)
+        return DeviceReport(
+            memory_bytes=_positive(given, "memory_bytes"),
+            speed=_positive(given, "speed"),
+            is_gpu=given["is_gpu"] is True,
+            free_bytes=_positive(given, "free_bytes") if "free_bytes" in given else None,
+        )
 
 
 @dataclass(frozen=True, kw_only=True)

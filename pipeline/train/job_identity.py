@@ -37,7 +37,7 @@ from pipeline.stage.optim.bound import MEMBER_LISTS
 from pipeline.train.data_check import fingerprint, same_samples, stored_fingerprint, summarise_samples
 from pipeline.train.lr.user_scheduler import describe_schedule
 from pipeline.train.plan import Task
-from pipeline.train.profiling.workload_report import device_report
+from pipeline.train.profiling.benchmark import measure_newcomer
 
 Identity = dict[str, Any]  # JSON values: "version", "model", "data", "options", and a built-in "schedule"
 
@@ -73,7 +73,7 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
         data = {"training": [task.train.size, training], **data}
         return _identity(settings, world, model=_model(blocks) + _init(settings, task), data=data, options=own)
 
-    _identify(identity, world)
+    _identify(identity, world, lambda **host: measure_newcomer(settings, task_of().model.skeletons, **host))
 
 
 def identify_trainer(settings_of: Callable[[], Settings], trainer: Any, world: World) -> None:
@@ -85,7 +85,7 @@ def identify_trainer(settings_of: Callable[[], Settings], trainer: Any, world: W
         data = {name: _data_set(each) for name, each in {"training": trainer.train_dataset, **named}.items()}
         return _identity(settings_of(), world, model=_model([("", trainer.model)]), data=data, options=arguments)
 
-    _identify(identity, world)
+    _identify(identity, world, lambda **host: measure_newcomer(settings_of(), [trainer.model], **host))
 
 
 def _identity(settings: Settings, world: World, *, options: Mapping[str, Any], **model_and_data: Any) -> Identity:
@@ -94,7 +94,7 @@ def _identity(settings: Settings, world: World, *, options: Mapping[str, Any], *
     return {"version": version_string(), "schedule": schedule, "options": shared, **model_and_data}
 
 
-def _identify(identity: Callable[[], Identity], world: World) -> None:
+def _identify(identity: Callable[[], Identity], world: World, measure: Callable[..., list[list[float]]]) -> None:
     """Publish the identity on rank 0 of a job that hosts may join. In a newcomer's probe, answer it and exit."""
     if PROBE in os.environ:
         path = Path(os.environ[PROBE])
@@ -102,7 +102,7 @@ def _identify(identity: Callable[[], Identity], world: World) -> None:
         problem = difference(json.loads(asked["identity"]), json.loads(own))
         if asked["workers"]:  # else this host is a member already
             problem = problem or _why_in_clear(json.loads(own)["options"])
-        devices = [] if problem else _measure(asked["workers"], asked["gpus"])
+        devices = [] if problem else measure(workers=asked["workers"], gpus=asked["gpus"])
         path.write_text(json.dumps({"problem": problem, "devices": devices}))
         raise SystemExit(0)
     if HOST_DIRECTORY in os.environ and world.rank == 0 and world.control is not None:
@@ -114,15 +114,6 @@ def _why_in_clear(options: Mapping[str, Any]) -> str | None:
     if options["--require-encryption"] != "given" or options[TUNNEL_VARIABLE] == "given" or options["elastic"]:
         return None
     return f"--require-encryption: all-reduce between hosts needs a tunnel; start all hosts with {TUNNEL_VARIABLE}=wg0"
-
-
-def _measure(workers: int, gpus: int) -> list[list[float]]:
-    """Return the speed and the memory of each worker."""
-    if gpus:
-        reports = [device_report(torch.device("cuda", index), workers) for index in range(workers)]
-    else:
-        reports = [device_report(torch.device("cpu"), workers)] * workers if workers else []
-    return [[each.speed, each.memory_bytes] for each in reports]
 
 
 def difference(job: Identity, own: Identity) -> str | None:

@@ -7,8 +7,7 @@ import sys
 from collections import Counter
 from dataclasses import replace
 from functools import partial
-from math import gcd, inf
-from time import perf_counter
+from math import gcd
 
 import torch
 
@@ -29,46 +28,37 @@ from pipeline.train.emulated import emulated_block_costs
 from pipeline.train.layout_costs import strategy_of
 from pipeline.train.microbatch_choice import depends_on_batch, overhead_samples
 from pipeline.train.plan import AMP, RunPlan, Task, microbatch_size
+from pipeline.train.precision import compute_dtype
+from pipeline.train.profiling.benchmark import benchmark, free_memory
 from pipeline.train.profiling.measure import quick_block_costs
 from pipeline.train.profiling.memory_model import MemoryModel, device_memory, num_moments
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.profiling.sync_memory import sync_footprint
 
-SIDE = {"cpu": 256, "cuda": 4096}  # of the benchmark's matrices
-BENCHMARK_S, LEAST_REPEATS = 0.05, 3
 FLUSHED = "1f1b"
 
 
-def benchmark(device: torch.device) -> float:
-    """Return the FLOP/s of the fastest of a few matrix products, which other load on the host hardly affects."""
-    on_gpu, side = device.type == "cuda", SIDE.get(device.type, SIDE["cpu"])
-    if on_gpu:  # a small GPU, such as a simulated one, gets small matrices
-        side = min(side, max(SIDE["cpu"], device_memory(device) >> 23))
-    matrix, best_s, repeats = torch.ones(side, side, device=device), inf, 0
-    end_s = perf_counter() + BENCHMARK_S
-    while repeats < LEAST_REPEATS or perf_counter() < end_s:
-        start = perf_counter()
-        matrix @ matrix
-        if on_gpu:
-            torch.cuda.synchronize(device)
-        best_s, repeats = min(best_s, perf_counter() - start), repeats + 1
-    return 2 * side**3 / best_s
-
-
-def device_report(device: torch.device, workers_on_host: int, *, shared: bool = False) -> DeviceReport:
+def device_report(
+    device: torch.device, workers_on_host: int, *, shared: bool = False, dtype: torch.dtype = torch.float32
+) -> DeviceReport:
     """Measure a device. CPU workers divide their host's memory, and so do those that have `shared` a GPU."""
     on_gpu = device.type == "cuda"
-    return DeviceReport(
-        device_memory(device) / (workers_on_host if shared or not on_gpu else 1), benchmark(device), on_gpu
-    )
+    speed = benchmark(device, dtype)
+    if on_gpu and not shared:
+        return DeviceReport(device_memory(device), speed, on_gpu, free_memory(device))
+    # The job's other workers hold an unknown part of this memory, so what is free says nothing.
+    return DeviceReport(device_memory(device) / workers_on_host, speed, on_gpu)
 
 
 def report_workload(plan: RunPlan, memory: MemoryModel, collectives: Collectives, *, profile: ProfileCache) -> None:
     """Publish this rank's device, and the workload unless the launcher has it already. All ranks call it."""
-    world, current = memory.world, current_attempt(os.environ)
+    world = memory.world
+    current = current_attempt(os.environ)
     if current is None or world.control is None:
         return
-    control, report = world.control, device_report(world.device, world.local_size, shared=world.shares_gpu)
+    control = world.control
+    dtype = compute_dtype(memory.task.model.skeletons, plan.settings.amp)
+    report = device_report(world.device, world.local_size, shared=world.shares_gpu, dtype=dtype)
     control.publish(DEVICE, report.to_json())
     if not current.partitions:
         describe = partial(workload_of, plan, memory, profile=profile, speed=report.speed)
