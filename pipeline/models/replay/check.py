@@ -11,10 +11,11 @@ from __future__ import annotations
 import random
 import zlib
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -42,11 +43,20 @@ REMEDY = (
 )
 
 
-class Outcome(NamedTuple):
-    """What one forward has computed: (a description, folded values) in order, and the paths to each parameter."""
+@dataclass
+class Outcome:
+    """What one forward has computed.
 
-    values: list[tuple[str, Tensor]]
-    paths: dict[str, int]
+    Attributes:
+        results: (a unit's path, the number of its call) -> place in its result -> folded values, in order of the calls.
+        calls: how often each unit was called.
+        paths: the number of paths from the loss to each parameter.
+    """
+
+    results: dict[tuple[str, int], dict[int, Tensor]] = field(default_factory=dict)
+    calls: Counter[str] = field(default_factory=Counter)
+    loss: Tensor = field(init=False)
+    paths: dict[str, int] = field(default_factory=dict)
 
 
 def check_cut(recipe: Recipe, starts: Sequence[int], *, original: nn.Module | None = None) -> str:
@@ -108,13 +118,15 @@ def _tolerance(recipe: Recipe) -> float:
 def _run(recipe: Recipe, model: nn.Module, starts: Sequence[int], *, training: bool) -> list[Outcome]:
     """Run stage after stage, each from the model's original state and through all forwards, as its worker would."""
     with trial_of(model, recipe.loss, recipe.conditions) as trial, seeded(0):
-        instance, forwards = Instance(recipe, model), range(2 if training else 1)
-        tensors, outcomes = [recipe.example for _ in forwards], [Outcome([], {}) for _ in forwards]
+        instance = Instance(recipe, model)
+        forwards = range(2 if training else 1)
+        tensors = [recipe.example for _ in forwards]
+        outcomes = [Outcome() for _ in forwards]
         states = [(random.getstate(), np.random.get_state()) for _ in forwards]  # stages draw these one after another
         for first, stop in pairwise((*starts, len(recipe.plan.starts))):
             trial.reset(training=training)
             for number in forwards:
-                compute = partial(_compute, trial, outcomes[number].values)
+                compute = partial(_compute, trial, outcomes[number])
                 segment = Segment(instance, range(first, stop), recipe.conditions.device, compute)
                 random.setstate(states[number][0])
                 np.random.set_state(states[number][1])
@@ -122,7 +134,7 @@ def _run(recipe: Recipe, model: nn.Module, starts: Sequence[int], *, training: b
                 states[number] = random.getstate(), np.random.get_state()
         names = {id(parameter): name for name, parameter in model.named_parameters()}
         for outcome, (loss, *_) in zip(outcomes, tensors, strict=True):
-            outcome.values.append(("loss", loss.detach().float()))
+            outcome.loss = loss.detach().float()
             outcome.paths.update({names[key]: count for key, count in _paths(loss).items() if key in names})
     return outcomes
 
@@ -138,11 +150,16 @@ def _reseed(trial: Trial, forward: int, unit: int) -> None:
     trial.reseed(block_seed(forward, unit))
 
 
-def _compute(trial: Trial, values: list[tuple[str, Tensor]], unit: Unit, call: Callable[[], Any]) -> Any:
+def _compute(trial: Trial, outcome: Outcome, unit: Unit, call: Callable[[], Any]) -> Any:
     result = trial.compute(unit, call)
+    folded = {}
     with torch._C.DisableTorchFunction():
-        dense = (each for each in tensors_in(result) if torch._C._has_storage(each) and not each.is_nested)
-        values += [(unit.path, _folded(each)) for each in dense if each.grad_fn is not None and not each.is_complex()]
+        for place, tensor in enumerate(tensors_in(result)):
+            is_dense = torch._C._has_storage(tensor) and not tensor.is_nested
+            if is_dense and tensor.grad_fn is not None and not tensor.is_complex():
+                folded[place] = _folded(tensor)
+    outcome.results[unit.path, outcome.calls[unit.path]] = folded
+    outcome.calls[unit.path] += 1
     return result
 
 
@@ -179,8 +196,24 @@ def _paths(loss: Tensor) -> dict[int, int]:
 
 def _errors(expected: Sequence[Outcome], found: Sequence[Outcome]) -> list[float]:
     """Return the relative error of each value, over all forwards."""
-    pairs = (pair for a, b in zip(expected, found, strict=True) for pair in zip(a.values, b.values, strict=False))
-    return [_error(one, other) for (_, one), (_, other) in pairs]
+    errors = []
+    for one, other in zip(expected, found, strict=True):
+        errors += [error for _, error in _result_errors(one, other)]
+        errors.append(_error(one.loss, other.loss))
+    return errors
+
+
+def _result_errors(expected: Outcome, found: Outcome) -> Iterator[tuple[str, float]]:
+    """Yield the unit's path and the relative error for each result of one forward."""
+    for call, values in (found.results | expected.results).items():
+        path, _ = call
+        if call in expected.results and call in found.results:
+            # A leaf that layers pass on, as T5's position bias, gets a graph at a cut and is recorded in stages only.
+            # A result that has lost its graph shows in the paths.
+            for place in values.keys() & found.results[call].keys():
+                yield path, _error(values[place], found.results[call][place])
+        elif values:
+            yield path, float("inf")
 
 
 def _error(expected: Tensor, found: Tensor) -> float:
@@ -194,12 +227,10 @@ def _difference(expected: Sequence[Outcome], found: Sequence[Outcome], tolerance
     """Describe the first difference between two runs, if there is one."""
     for number, (one, other) in enumerate(zip(expected, found, strict=True)):
         when = " in the second forward" if number else ""
-        pairs = zip(one.values[:-1], other.values[:-1], strict=False)
-        first = next((a for (a, x), (b, y) in pairs if a != b or _error(x, y) > tolerance), None)
-        loss, other_loss = one.values[-1][1], other.values[-1][1]
-        if _error(loss, other_loss) > tolerance:
+        first = next((path for path, error in _result_errors(one, other) if error > tolerance), None)
+        if _error(one.loss, other.loss) > tolerance:
             source = "" if first is None else f", from {first} on"
-            return f"its {mode} loss is {float(other_loss):.6g} instead of {float(loss):.6g}{when}{source}"
+            return f"its {mode} loss is {float(other.loss):.6g} instead of {float(one.loss):.6g}{when}{source}"
         if first is not None:
             return f"the result of {first} differs{when}"
         for name in {**one.paths, **other.paths}:
