@@ -15,6 +15,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor, nn
 
+from pipeline.checkpointing.weight_conversion import converted_for
 from pipeline.checkpointing.weight_files import Source, checkpoint_at, open_files
 from pipeline.errors import UserError, attempt
 from pipeline.models.origins import BASE, Origin, checksum, finish_loading
@@ -28,6 +29,7 @@ class BaseReader:
     def __init__(self, init: str | None = None) -> None:
         self._init = None if init is None or checkpoint_at(init) is not None else init
         self._opened: dict[str, Source | UserError] = {}
+        self._converted: dict[tuple[str, str], Source] = {}
 
     def open(self, origins: Iterable[Origin]) -> None:
         """Open their sources now; an open file can be read even after it has been deleted or replaced."""
@@ -47,6 +49,11 @@ class BaseReader:
                 f"the frozen weights are not stored, but read from {origin.source}, and that fails ({source}); put "
                 "them back, or name a copy of them with init="
             )
+        if origin.converted_for:
+            key = source.where, origin.converted_for
+            if key not in self._converted:
+                self._converted[key] = converted_for(source, origin.converted_for)
+            source = self._converted[key]
         if all(each in source.shapes for each in origin.names.values()):
             entries, found = origin.fetch(source.read, device)
             if found.checksum == origin.checksum:

@@ -29,6 +29,7 @@ class Source:
         read: returns a tensor with memory of its own.
         format: "safetensors", "torch", "mxnet" or "checkpoint".
         metadata: the header's metadata of a safetensors file, or the stored settings of a checkpoint.
+        config: the config.json of a save_pretrained directory.
     """
 
     where: str
@@ -36,6 +37,7 @@ class Source:
     read: Callable[[str], Tensor]
     format: str = "torch"
     metadata: Mapping[str, Any] = field(default_factory=dict)
+    config: Mapping[str, Any] | None = None
 
     @property
     def address(self) -> str:
@@ -57,7 +59,7 @@ def open_files(path: str | Path, config: Mapping[str, Any] | None = None) -> Sou
         UserError: it cannot be read, holds no tensors, or is of another configuration.
     """
     if is_hub_model_id(path):
-        return _named(str(path), open_files(_download(str(path)), config))
+        return replace(open_files(_download(str(path)), config), where=str(path))
     path = Path(path)
     try:
         source = _open_folder(path, config or {}) if path.is_dir() else _open_file(path)
@@ -88,20 +90,16 @@ def _download(name: str) -> Path:
 
 
 def _open_folder(path: Path, config: Mapping[str, Any]) -> Source:
-    _check_config(path, config)
+    stored_config = _checked_config(path, config)
     for name in ("model.safetensors", "pytorch_model.bin"):
         if (path / name).is_file():
-            return _named(str(path), _open_file(path / name))
+            return replace(_open_file(path / name), where=str(path), config=stored_config)
         index = path / f"{name}.index.json"
         if index.is_file():
-            return _named(str(path), _open_parts(path, index))
+            return replace(_open_parts(path, index), config=stored_config)
     raise UserError(
         f"--init {path}: no model.safetensors in it, nor an index of several; did save_pretrained write it?"
     )
-
-
-def _named(where: str, source: Source) -> Source:
-    return replace(source, where=where)
 
 
 def _open_parts(path: Path, index: Path) -> Source:
@@ -112,7 +110,7 @@ def _open_parts(path: Path, index: Path) -> Source:
     return Source(str(path), shapes, lambda name: part_of[name].read(name))
 
 
-def _check_config(path: Path, config: Mapping[str, Any]) -> None:
+def _checked_config(path: Path, config: Mapping[str, Any]) -> dict[str, Any]:
     if not (path / "config.json").is_file():
         raise UserError(f"--init {path}: no config.json in it; give a folder that save_pretrained wrote, or a file")
     theirs = _json(path / "config.json")
@@ -122,6 +120,7 @@ def _check_config(path: Path, config: Mapping[str, Any]) -> None:
                 f"--init {path}: its config.json has {name} {theirs[name]}, this model {value}; "
                 "choose the --model, or give the --bert-config, that it was made with"
             )
+    return theirs
 
 
 def _json(path: Path) -> dict[str, Any]:

@@ -30,9 +30,10 @@ class Origin:
     Attributes:
         source: an absolute path or a name on the hub; "" if it is not expected to last, as a checkpoint is not.
         names: key of `Entries` -> name in the source, which has scales if it is quantised already.
-        dtype: what the value is converted to, before any `quantisation`.
+        dtype: what the value is converted to, before any `quantisation`; "" keeps the stored one.
         checksum: of what was read, after that conversion. Quantising may round differently on another device.
         shapes: those of the resulting `Entries`.
+        converted_for: the class of transformers whose conversion of the source has `names`, if they are not stored.
     """
 
     source: str
@@ -41,11 +42,13 @@ class Origin:
     quantisation: Quantisation | None = None
     checksum: int | None = None
     shapes: Mapping[str, list[int]] = field(default_factory=dict)
+    converted_for: str = ""
 
     def fetch(self, read: Read, device: torch.device | str = "cpu") -> tuple[Entries, Origin]:
         """Read the parameter, quantising it on `device`; return it, and this origin with its checksum and shapes."""
         entries = {key: read(name) for key, name in self.names.items()}
-        entries[VALUE] = entries[VALUE].to(getattr(torch, self.dtype))
+        if self.dtype:
+            entries[VALUE] = entries[VALUE].to(getattr(torch, self.dtype))
         found = checksum(entries)
         report_progress()
         if self.quantisation is not None:
@@ -58,7 +61,10 @@ class Origin:
 
     def to_tensor(self) -> Tensor:
         """Return it as JSON in a tensor, which is stored and sent like any other."""
-        return torch.frombuffer(bytearray(json.dumps(asdict(self)).encode()), dtype=torch.uint8)
+        values = asdict(self)
+        if not self.converted_for:  # so that 0.2.0 still reads the record
+            del values["converted_for"]
+        return torch.frombuffer(bytearray(json.dumps(values).encode()), dtype=torch.uint8)
 
     @classmethod
     def from_tensor(cls, tensor: Tensor) -> Origin:
@@ -103,9 +109,14 @@ class StoredTensor(NamedTuple):
     origin: Origin
     read: Read
 
+    @property
+    def name(self) -> str:
+        """Its name in the source."""
+        return self.origin.names[VALUE]
+
     def value(self) -> Tensor:
         """Return it as it is stored."""
-        return self.read(self.origin.names[VALUE])
+        return self.read(self.name)
 
 
 def dtype_name(dtype: torch.dtype) -> str:

@@ -10,10 +10,9 @@ from pipeline.models.replay.cut import CutOptions, cut
 from tests.conftest import thorough
 
 
-@pytest.mark.parametrize("reentrant", [False, pytest.param(True, marks=thorough)])
-@pytest.mark.parametrize(
-    "kind", ["t5", *(pytest.param(kind, marks=thorough) for kind in ("mt5", "longt5", "switch_transformers"))]
-)
+@thorough(except_cases=["t5-False"])
+@pytest.mark.parametrize("reentrant", [False, True])
+@pytest.mark.parametrize("kind", ["t5", "mt5", "longt5", "switch_transformers"])
 def test_layers_that_pass_on_a_leaf_may_be_cut_anywhere(kind, reentrant):
     """With gradient checkpointing, the position bias of T5's cross-attention is a leaf that requires a gradient."""
     sizes = {"vocab_size": 40, "d_model": 16, "d_kv": 8, "d_ff": 32, "num_heads": 2}
