@@ -43,6 +43,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: (not item.get_closest_marker("timeout"), not item.get_closest_marker("integration")))
 
 
+@pytest.fixture(autouse=True, scope="session")
+def state_outside_the_home_directory(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Keep the state of jobs with --replan among the tests' temporary files."""
+    os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
+
+
 @pytest.fixture(autouse=True)
 def seed_global_generators() -> None:
     """Give each test the same random numbers, whatever ran before it and on whichever worker."""
