@@ -47,51 +47,74 @@ def named_sets(val: Any, train: Any) -> dict[str, Any]:
     >>> list(named_sets({"x": [1.0], "label": [0]}, train)), list(named_sets({"a": train, "b": train}, train))
     ([''], ['a', 'b'])
     """
+    if val is None:
+        return {}
     if not isinstance(val, Mapping) or not val or _are_columns(val, train):
-        return {} if val is None else {"": val}
+        return {"": val}
     if not all(isinstance(name, str) and name for name in val):
         raise UserError(f"the validation sets have the names {list(val)!r:.80}; give each a string that is not empty")
     return dict(val)
 
 
 def _are_columns(val: Mapping[Any, Any], train: Any) -> bool:
-    """Return whether the values of a dict are columns, judging by a training sample, and else by their own items."""
-    sample = None
+    """Return whether a dict holds the columns of one data set, rather than several data sets by name."""
+    train_sample = None
     with suppress(Exception):  # the data are checked where they are read
-        sample = train if isinstance(train, Mapping) else getattr(train, "dataset", train)[0]
-    if any(isinstance(each, Tensor | np.ndarray) for each in val.values()):
+        if isinstance(train, Mapping):
+            train_sample = train
+        else:
+            train_sample = getattr(train, "dataset", train)[0]
+    if any(isinstance(value, Tensor | np.ndarray) for value in val.values()):
         return True
-    if sample is not None and not (isinstance(sample, Mapping) and set(val).isdisjoint(sample)):
-        return isinstance(sample, Mapping)
-    return any(isinstance(each, list) and each and not isinstance(each[0], Mapping | tuple) for each in val.values())
+    if train_sample is not None:
+        if not isinstance(train_sample, Mapping):
+            return False
+        if not set(val).isdisjoint(train_sample):
+            return True
+
+    # The training data do not decide it. A data set's items are dicts or tuples, and a column's are plain values.
+    first_items = (value[0] for value in val.values() if isinstance(value, list) and value)
+    return any(not isinstance(item, Mapping | tuple) for item in first_items)
 
 
 def as_batch(batch: Any, batches: BatchFormat | None) -> Any:
-    """Return a bare tensor, which is an input without its label, as a tuple, unless the model was cut on such."""
-    takes_bare = batches is not None and isinstance(batches.unflatten(batches.example), Tensor)
-    return (batch,) if isinstance(batch, Tensor) and not takes_bare else batch
+    """Wrap a bare tensor, an input without its label, in a tuple, unless the model's batches are bare tensors."""
+    takes_bare_tensors = batches is not None and isinstance(batches.unflatten(batches.example), Tensor)
+    if isinstance(batch, Tensor) and not takes_bare_tensors:
+        return (batch,)
+    return batch
 
 
 def first_batch(source: BatchSource) -> Any:
     """Return a small batch of a data set."""
     with suppress(UserError):  # samples that cannot be stacked may run one by one
-        return source.batch([(0, index) for index in range(min(EXAMPLE_SAMPLES, len(source)))])
+        num_samples = min(EXAMPLE_SAMPLES, len(source))
+        return source.batch([(0, index) for index in range(num_samples)])
     return source.batch([(0, 0)])
 
 
 def labels_of(data: UserData, label_names: Sequence[str] | None) -> Labels:
     """Return where the labels are; raises `UserError` if `label_names` are not keys of the example batch."""
     example = data.example
-    absent = [name for name in label_names or () if not isinstance(example, Mapping) or name not in example]
-    if absent:
-        has = f"has {', '.join(map(str, example))}" if isinstance(example, Mapping) else "is not a dict"
-        raise UserError(f"label_names= has {absent[0]!r}, but a batch {has}; give keys of the batch, or leave it out")
+    for name in label_names or ():
+        if not isinstance(example, Mapping):
+            problem = "is not a dict"
+        elif name not in example:
+            problem = f"has {', '.join(map(str, example))}"
+        else:
+            continue
+        raise UserError(f"label_names= has {name!r}, but a batch {problem}; give keys of the batch, or leave it out")
     return Labels(example, label_names)
 
 
 def for_outputs(data: UserData, batch: Any, label_names: Sequence[str] | None) -> UserData:
-    """Return `data` for evaluating batches like this one, of which none may be replaced for having nothing to count."""
-    return replace(data, countable=(), count=None if labels_of(data, label_names).are_missing(batch) else data.count)
+    """Return a copy of `data` for recording the outputs of batches like this one.
+
+    Every sample needs its output, so a batch with no label to count is not replaced by another.
+    """
+    if labels_of(data, label_names).are_missing(batch):
+        return replace(data, countable=(), count=None)
+    return replace(data, countable=())
 
 
 def output_split(data: UserData, source: BatchSource, label_names: Sequence[str] | None) -> Split:
@@ -100,19 +123,28 @@ def output_split(data: UserData, source: BatchSource, label_names: Sequence[str]
     Raises:
         UserError: its batches do not fit the model.
     """
-    if as_batch(batch := first_batch(source), data.batches) is not batch:
+    batch = first_batch(source)
+    if as_batch(batch, data.batches) is not batch:
         source = source.in_tuples()
     batch = first_batch(source)
-    data.batches.flatten(batch)
+    data.batches.flatten(batch)  # raises if the batch does not fit
     return for_outputs(data, batch, label_names).split(source)
 
 
 def validation_split(data: UserData, source: BatchSource, given: Evaluation, *, called: str, remedy: str) -> Split:
-    """Return the split of a validation set; if it has no labels, raise `UserError` with these words."""
-    labels, has_metrics = labels_of(data, given.label_names), given.compute_metrics is not None
-    if labels.names and (has_metrics or data.count is not None) and labels.are_missing(first_batch(source)):
+    """Return the split of a validation set.
+
+    Raises:
+        UserError: it lacks labels that are needed. The message names the set by `called`, and ends with `remedy`.
+    """
+    labels = labels_of(data, given.label_names)
+    has_metrics = given.compute_metrics is not None
+    needs_labels = has_metrics or data.count is not None
+    if labels.names and needs_labels and labels.are_missing(first_batch(source)):
         raise UserError(f"{called} has no {' and '.join(labels.names)}; {remedy}")
-    return output_split(data, source, given.label_names) if has_metrics else data.split(source)
+    if has_metrics:
+        return output_split(data, source, given.label_names)
+    return data.split(source)
 
 
 def loss_without_labels(model: nn.Module, loss: Loss | None, batch: Any, conditions: Conditions) -> Loss | None:
@@ -123,7 +155,8 @@ def loss_without_labels(model: nn.Module, loss: Loss | None, batch: Any, conditi
             return None
         with suppress(Exception), trial_of(model, loss, conditions) as trial:  # a loss may need no labels
             batches = BatchFormat(batch)
-            loss_and_metrics(run_trial(trial, loss, batches.unflatten(trial.on_device(batches.example))))
+            example = batches.unflatten(trial.on_device(batches.example))
+            loss_and_metrics(run_trial(trial, loss, example))
             return None
     elif not isinstance(batch, tuple | list) or len(batch) > 1:
         return None

@@ -28,7 +28,9 @@ def check_loop_options(options: Options) -> None:
     """Raise `UserError` if an option needs the loop of `fit`."""
     settings = options.settings
     for name, remedy in REMEDIES.items():
-        if name in options.given and (name != "accumulate" or settings.accumulate > 1):
+        if name == "accumulate" and settings.accumulate <= 1:
+            continue
+        if name in options.given:
             raise UserError(f"{option(name)} has no effect in a loop of your own; {remedy}, or use heturun.fit")
     if not schedule_of(settings.pipeline).flushes:
         raise UserError(

@@ -45,15 +45,15 @@ def run_recipe(
         world.select_device(settings.device)
         use_threads(world)
         if settings.emulate:
+            max_depth = max(world.placement.depths)
             if not world.placement.is_rectangle:  # all pipelines need the same blocks
-                settings = replace(settings, emulate_blocks=settings.emulate_blocks or max(world.placement.depths))
-            train(
-                settings,
-                make_emulated(settings, stages=max(world.placement.depths), pipelines=world.num_pipelines),
-                world,
-            )
+                settings = replace(settings, emulate_blocks=settings.emulate_blocks or max_depth)
+            task = make_emulated(settings, stages=max_depth, pipelines=world.num_pipelines)
+            train(settings, task, world)
             return
-        streams: dict[str, Any] = {"batch_size": settings.batch_size, "pipelines": world.num_pipelines}
+        stream_options: dict[str, Any] = {}
+        if settings.task == "bert":
+            stream_options = {"batch_size": settings.batch_size, "pipelines": world.num_pipelines}
         load = partial(
             datasets.load,
             settings.dataset,
@@ -61,14 +61,18 @@ def run_recipe(
             seed=settings.seed,
             validation=settings.validate_every > 0 or settings.evaluate,
             warn=log_on_rank_zero(world),
-            **(streams if settings.task == "bert" else {}),
+            **stream_options,
         )
         splits = load_data(settings, load)
         if not settings.test_io:
             train(settings, make_task(settings, splits), world)
         elif world.rank == 0:
-            workers, lines = settings.workers or 0, settings.disp_batches
-            datasets.test_io(splits.train, batch_size=settings.batch_size, workers=workers, disp_batches=lines)
+            datasets.test_io(
+                splits.train,
+                batch_size=settings.batch_size,
+                workers=settings.workers or 0,
+                disp_batches=settings.disp_batches,
+            )
 
 
 def recipe_task(settings: Settings, splits: datasets.Splits, criterion: Criterion, **model_options: Any) -> Task:
@@ -88,5 +92,7 @@ def recipe_task(settings: Settings, splits: datasets.Splits, criterion: Criterio
         module = uncut.module
     else:
         task = Task(model=model, criterion=criterion, train=splits.train, val=splits.val)
-        return task if settings.loss is None else task_with_loss(task, settings.loss)
+        if settings.loss is None:
+            return task
+        return task_with_loss(task, settings.loss)
     return task_with_module(module, splits, criterion, settings.loss)
