@@ -56,7 +56,8 @@ def export_model(
 
     Args:
         init: where the initial weights came from. An adapter that is exported there leaves them in place.
-        processing_class: the tokenizer or processor of a directory; None to say that there is none, False not to.
+        processing_class: the tokenizer or processor to save in a directory. None logs that it is missing, and False
+            leaves it out silently.
 
     Raises:
         UserError: the weights are not finite, or the path cannot be written.
@@ -64,11 +65,11 @@ def export_model(
     if not isinstance(path, str | os.PathLike):
         raise UserError(f"export was given a {type(path).__name__}; expected a path")
     target = Path(path).expanduser()
-    weights = {name: packed(each) for name, each in weights.items()}
+    weights = {name: packed(weight) for name, weight in weights.items()}
     source = model.recipe.template if isinstance(model, CutModel) else model
     if isinstance(source, LayeredModel):
         tied = {name: weights[owner_of(source, name)] for name in source.ties}
-        tensors = {name: each for name, each in weights.items() if not name.endswith(IS_NONE)}
+        tensors = {name: weight for name, weight in weights.items() if not name.endswith(IS_NONE)}
         written = _write_state(_finite(tensors | tied), target, processing_class)
         write_config(transformers_config(source), written)
         return written
@@ -76,12 +77,13 @@ def export_model(
     put_missing_state(trained, weights)
     trained.register_state_dict_post_hook(_pack_extra_state)  # type: ignore[no-untyped-call]
     is_file = not hasattr(trained, "save_pretrained") or target.suffix == ".safetensors"
-    unchecked = {id(layer.weight) for _, layer in quantised_layers(trained)}  # packed bits may look like NaN
-    if not (is_file or is_peft_model(source) or hasattr(source, "hf_quantizer")):  # its config has no quantisation
+    unchecked_ids = {id(layer.weight) for _, layer in quantised_layers(trained)}  # packed bits may look like NaN
+    is_plain_directory = not (is_file or is_peft_model(source) or hasattr(source, "hf_quantizer"))
+    if is_plain_directory:  # its config has no quantisation
         trained = with_tensors(trained, dequantised)
     if is_peft_model(source) and not is_file:  # an adapter does not need the base model's weights
-        unchecked |= {id(each) for each in trained.parameters() if each.is_meta and not each.requires_grad}
-    _finite({name: each for name, each in trained.named_parameters() if id(each) not in unchecked})
+        unchecked_ids |= {id(weight) for weight in trained.parameters() if weight.is_meta and not weight.requires_grad}
+    _finite({name: weight for name, weight in trained.named_parameters() if id(weight) not in unchecked_ids})
     if is_file:
         return _write_state(trained.state_dict(), target, processing_class)
     if processing_class is None:
@@ -98,13 +100,14 @@ def whole_model(model: nn.Module | LayeredModel, weights: Mapping[str, Any]) -> 
     source = model.recipe.template if isinstance(model, CutModel) else model
     if isinstance(source, LayeredModel):
         raise UserError("result.model needs an nn.Module, and this model is hand-written blocks; use result.weights")
-    own = {
-        each.untyped_storage().data_ptr()
-        for each in flattened(dict(source.named_parameters())).values()
-        if type(each.data) is Tensor and not each.is_meta
+    model_storages = {
+        weight.untyped_storage().data_ptr()
+        for weight in flattened(dict(source.named_parameters())).values()
+        if type(weight.data) is Tensor and not weight.is_meta
     }
-    weights = flattened({name: packed(each) for name, each in weights.items()})
-    weights |= {name: each.clone() for name, each in weights.items() if each.untyped_storage().data_ptr() in own}
+    weights = flattened({name: packed(weight) for name, weight in weights.items()})
+    shared_names = [name for name, weight in weights.items() if weight.untyped_storage().data_ptr() in model_storages]
+    weights |= {name: weights[name].clone() for name in shared_names}
     twin = _twins(source, weights)
     try:
         whole = copy_modules(source, twin)  # which also binds the methods that attributes hold to the copy
@@ -117,11 +120,17 @@ def whole_model(model: nn.Module | LayeredModel, weights: Mapping[str, Any]) -> 
 def _twins(model: nn.Module, weights: Mapping[str, Tensor]) -> Callable[[Tensor], Tensor]:
     """Return the function from each of a model's tensors to its counterpart in a copy with these weights."""
     values = values_by_id(model, weights)
-    twins = {id(each): like(each, values[id(each)]) for _, each in named_state(model) if id(each) in values}
+    twins = {}
+    for _, original in named_state(model):
+        if id(original) in values:
+            twins[id(original)] = like(original, values[id(original)])
 
     def twin(tensor: Tensor) -> Tensor:
-        is_kept = id(tensor) in twins or tensor.is_meta or isinstance(tensor, nn.Parameter)
-        return twins.get(id(tensor), tensor) if is_kept else tensor.detach().to("cpu", copy=True)
+        if id(tensor) in twins:
+            return twins[id(tensor)]
+        if tensor.is_meta or isinstance(tensor, nn.Parameter):
+            return tensor
+        return tensor.detach().to("cpu", copy=True)
 
     return twin
 
@@ -155,7 +164,8 @@ def _save_pretrained(model: nn.Module, target: Path, directory: Path) -> None:
 
 def _pack_extra_state(model: nn.Module, state: dict[str, Any], prefix: str, metadata: Any) -> None:
     """Turn the extra state in a state dict into tensors, as safetensors needs them."""
-    for name in [name for name in state if name.endswith(EXTRA_STATE)]:
+    extra_names = [name for name in state if name.endswith(EXTRA_STATE)]
+    for name in extra_names:
         try:
             state[name] = packed(state[name])
         except TypeError as error:
@@ -164,6 +174,7 @@ def _pack_extra_state(model: nn.Module, state: dict[str, Any], prefix: str, meta
 
 
 def _finite(weights: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
+    """Return `weights`; raise `UserError` if one has no value or contains NaN."""
     for name, tensor in weights.items():
         if tensor.is_meta:
             raise UserError(f"{name} has no value, so nothing was exported; give init= a file that holds it")
@@ -185,14 +196,18 @@ def _write_state(state: Mapping[str, Tensor], target: Path, processing_class: An
 
 def write_file(state: Mapping[str, Tensor], target: Path, metadata: Mapping[str, str] = METADATA) -> Path:
     """Write a safetensors file atomically."""
-    tensors, seen = {}, set()
+    tensors = {}
+    seen_storages = set()
     for name, value in state.items():
         if not isinstance(value, Tensor):
             raise UserError(f"{name} in the state dict is not a tensor, which safetensors needs; use torch.save")
         value = dequantised(value.detach()).cpu().contiguous()
         storage = value.untyped_storage().data_ptr()
-        tensors[name] = value.clone() if storage in seen else value  # safetensors refuses shared memory
-        seen.add(storage)
+        if storage in seen_storages:  # safetensors refuses shared memory
+            tensors[name] = value.clone()
+        else:
+            tensors[name] = value
+        seen_storages.add(storage)
     with atomic_replace(f"export to {target}", target) as unfinished:
         save_file(tensors, unfinished, metadata=dict(metadata))
     return target
@@ -207,7 +222,8 @@ def write_directory(
             f"export to {target}: that is a file, and this model is saved as a directory; give another path"
         )
     exists = target.is_dir()
-    unfinished = (target if exists else target.parent) / f".{target.name}.tmp-{secrets.token_hex(8)}"
+    parent = target if exists else target.parent
+    unfinished = parent / f".{target.name}.tmp-{secrets.token_hex(8)}"
     try:
         unfinished.mkdir(parents=True)
         save(unfinished)
@@ -230,26 +246,33 @@ def write_directory(
 
 
 def tolerate_bad_configs(model: nn.Module) -> None:
-    """Give the model copies of its configs, since saving changes them, whose `save_pretrained` only warns."""
+    """Make the model's configs warn, rather than raise, if they are invalid when saved.
+
+    The model gets copies of them, since saving changes a config.
+    """
     for name in _FILES:
         if hasattr(vars(model).get(name), "to_json_file"):
-            config = vars(model)[name] = copy.copy(vars(model)[name])
+            config = copy.copy(vars(model)[name])
+            vars(model)[name] = config
             vars(config)["save_pretrained"] = partial(_save, config, name)
 
 
 def one_line(error: Exception) -> str:
     """Return an exception's type and the start of its message."""
-    return f"{type(error).__name__}: {' '.join(str(error).split()):.300}"
+    message = " ".join(str(error).split())
+    return f"{type(error).__name__}: {message:.300}"
 
 
 def _save(config: Any, name: str, directory: str, **options: Any) -> None:
+    """Stand in for a config's `save_pretrained`, once; see `tolerate_bad_configs`."""
     del vars(config)["save_pretrained"]
     try:
         config.save_pretrained(directory, **options)
     except OSError:
         raise
     except Exception as error:
-        outcome = "was written unchecked" if _save_unchecked(config, name, directory) else "was left out"
+        was_written = _save_unchecked(config, name, directory)
+        outcome = "was written unchecked" if was_written else "was left out"
         logger.warning(f"warning: the model's {name} is invalid ({one_line(error)}); {_FILES[name]} {outcome}")
 
 
@@ -281,11 +304,14 @@ def _serialisable(config: Any) -> Any:
 
 
 def _as_json(value: Any) -> Any:
-    value = value.tolist() if hasattr(value, "tolist") and not isinstance(value, type) else value
+    if hasattr(value, "tolist") and not isinstance(value, type):
+        value = value.tolist()
     if isinstance(value, dict):
-        return {str(_as_json(key)): _as_json(each) for key, each in value.items()}
+        return {str(_as_json(key)): _as_json(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
-        return [_as_json(each) for each in value]
+        return [_as_json(item) for item in value]
     if isinstance(value, os.PathLike):
         return os.fsdecode(value)
-    return value if isinstance(value, str | int | float | None) else repr(value)
+    if isinstance(value, str | int | float | None):
+        return value
+    return repr(value)

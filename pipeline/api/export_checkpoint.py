@@ -36,16 +36,19 @@ def export_checkpoint(checkpoint: Path, target: Path, init: str | None = None) -
         )
     if (target / VALUES_FILE).exists():
         raise UserError(f"{target} is a checkpoint itself; give another directory to write to")
-    values, files, source = dcp.read_values(folder), _stored_files(folder), dcp.weight_reader(folder, init=init)
+    values = dcp.read_values(folder)
+    files = _stored_files(folder)
+    source = dcp.weight_reader(folder, init=init)
     ties = {name: owner for name, owner in values.get("ties", {}).items() if owner in source.shapes}
-    everything = {name: name for name in (*source.shapes, *ties)}
+    all_names = {name: name for name in (*source.shapes, *ties)}
     read = partial(_read, source, ties)
-    metadata, done = export_metadata(values.get("settings", {})), f"exported step {values['step']} to {target}"
+    metadata = export_metadata(values.get("settings", {}))
+    message = f"exported step {values['step']} to {target}"
     if target.suffix == ".safetensors":
-        write_file(read(everything), target, metadata)
-        return done
-    stored = files.pop(LAYOUT_FILE, None)
-    layout = {WEIGHTS_FILE: everything} if stored is None else parse_json(stored)
+        write_file(read(all_names), target, metadata)
+        return message
+    stored_layout = files.pop(LAYOUT_FILE, None)
+    layout = {WEIGHTS_FILE: all_names} if stored_layout is None else parse_json(stored_layout)
 
     def save(directory: Path) -> None:
         for name, data in files.items():
@@ -55,32 +58,37 @@ def export_checkpoint(checkpoint: Path, target: Path, init: str | None = None) -
         write_config(values.get("config", {}), directory / WEIGHTS_FILE)
 
     write_directory(save, target, init or values.get("settings", {}).get("init"))
-    if stored is None and not values.get("config"):
-        return f"{done}: {WEIGHTS_FILE}, for load_state_dict, since the checkpoint has no config of the model"
+    if stored_layout is None and not values.get("config"):
+        return f"{message}: {WEIGHTS_FILE}, for load_state_dict, since the checkpoint has no config of the model"
     has_tokenizer = any("tokenizer" in name or "processor" in name for name in files)
-    return done if has_tokenizer else f"{done}, without a tokenizer or processor, since the checkpoint has none"
+    if not has_tokenizer:
+        return f"{message}, without a tokenizer or processor, since the checkpoint has none"
+    return message
 
 
 def _stored_files(directory: Path) -> dict[str, bytes]:
     shapes = {name: shape for name, shape in dcp.read_shapes(directory).items() if name.startswith(MODEL_FILES)}
-    found = {name: torch.empty(shape, dtype=torch.uint8) for name, shape in shapes.items()}
-    if found:
-        dcp.load(directory, found)
-    return {name.removeprefix(MODEL_FILES): data.numpy().tobytes() for name, data in found.items()}
+    buffers = {name: torch.empty(shape, dtype=torch.uint8) for name, shape in shapes.items()}
+    if buffers:
+        dcp.load(directory, buffers)
+    return {name.removeprefix(MODEL_FILES): data.numpy().tobytes() for name, data in buffers.items()}
 
 
 def _read(source: Source, ties: Mapping[str, str], names: Mapping[str, str]) -> dict[str, Tensor]:
     """Return name in a file -> tensor, for `names` and for the scales of those that are quantised."""
-    stored: dict[str, str] = {}
+    stored_names: dict[str, str] = {}
     for key, name in names.items():
-        stored[key] = ties.get(name, name)
-        stored |= {entry_name(key, scale): each for scale, each in scale_names(name, source.shapes).items()}
-    if missing := [name for name in stored.values() if name not in source.shapes]:
+        stored_names[key] = ties.get(name, name)
+        for scale, stored_scale in scale_names(name, source.shapes).items():
+            stored_names[entry_name(key, scale)] = stored_scale
+    missing = [name for name in stored_names.values() if name not in source.shapes]
+    if missing:
         raise UserError(f"{source.where} has no {missing[0]}, which its model needs; export to a .safetensors file")
-    return {key: source.read(name) for key, name in stored.items()}
+    return {key: source.read(name) for key, name in stored_names.items()}
 
 
 def _inside(directory: Path, name: str, folder: Path) -> Path:
+    """Return `directory / name` with its parents created. The name comes from checkpoint `folder`, so it is checked."""
     path = directory / name
     if not path.resolve().is_relative_to(directory.resolve()):
         raise UserError(f"{folder} names a file outside the export, {name!r:.60}; give an intact checkpoint")

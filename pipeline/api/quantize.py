@@ -27,19 +27,21 @@ def quantize(model: Model, config: Any = None) -> Model:
     from transformers.quantizers.auto import AutoHfQuantizer
 
     _check_model(model)
-    config = _checked_config(getattr(model.config, "quantization_config", None) if config is None else config)
+    if config is None:
+        config = getattr(model.config, "quantization_config", None)
+    config = _checked_config(config)
     quantizer: Any = AutoHfQuantizer.from_config(config, pre_quantized=False)
     try:
         quantizer.validate_environment(device_map=None)
     except ImportError:
         raise UserError("heturun.quantize needs bitsandbytes and accelerate; pip install both") from None
-    before: dict[str, Any] = {f"{path}.": module for path, module in model.named_modules()}
+    original_layers: dict[str, Any] = {f"{path}.": module for path, module in model.named_modules()}
     quantizer.preprocess_model(model, device_map=None)
     for prefix, layer in quantised_layers(model):
-        if not before[prefix].weight.is_meta:
+        if not original_layers[prefix].weight.is_meta:
             raise UserError(f"heturun.quantize: {prefix}weight has values; name it in llm_int8_skip_modules")
-        quantise_on_meta(layer, before[prefix].weight.dtype)
-        layer.bias = before[prefix].bias
+        quantise_on_meta(layer, original_layers[prefix].weight.dtype)
+        layer.bias = original_layers[prefix].bias
     model.hf_quantizer = quantizer
     quantizer.postprocess_model(model)
     prepare_for_training(model)

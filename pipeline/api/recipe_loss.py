@@ -35,25 +35,37 @@ def task_with_module(module: nn.Module, splits: Splits, criterion: Criterion, gi
     """Cut `module`. Its loss is --loss, a mean over samples, or else `criterion`, a mean over the counted labels."""
     if splits.train.places:
         raise UserError("text streams need an LSTM as blocks, which carry its state; give --dataset wiki")
-    loss = partial(_criterion_loss, criterion) if given_loss is None else _load_loss(given_loss)
-    example = _stacked(splits.train.inputs, splits.train.size), _stacked(splits.train.targets, splits.train.size)
-    model = cut(module, _batch(*example), loss=loss)
-    counted = criterion if given_loss is None and criterion.uneven else None
+    loss: Loss
+    if given_loss is None:
+        loss = partial(_criterion_loss, criterion)
+    else:
+        loss = _load_loss(given_loss)
+    example_inputs = _stacked(splits.train.inputs, splits.train.size)
+    example_targets = _stacked(splits.train.targets, splits.train.size)
+    model = cut(module, _batch(example_inputs, example_targets), loss=loss)
+    counts_labels = given_loss is None and criterion.uneven
 
     def with_labels(split: Split) -> Split:
         inputs = _Joined(split.inputs, split.targets, split.size)
-        return replace(split, inputs=inputs, targets=_Weights(split.targets, split.size, counted))
+        sample_weights = _Weights(split.targets, split.size, criterion if counts_labels else None)
+        return replace(split, inputs=inputs, targets=sample_weights)
 
-    weighted = WeightedMean(model.recipe.plan.metrics, uneven=counted is not None)
+    weighted_mean = WeightedMean(model.recipe.plan.metrics, uneven=counts_labels)
     return Task(
-        model=model, criterion=weighted, train=with_labels(splits.train), val=splits.val and with_labels(splits.val)
+        model=model,
+        criterion=weighted_mean,
+        train=with_labels(splits.train),
+        val=splits.val and with_labels(splits.val),
     )
 
 
 def task_with_loss(task: Task, given: str) -> Task:
     """Replace the criterion of a model of blocks by --loss, a mean over samples, which is given the inputs too."""
-    loss, train = _load_loss(given), task.train
-    inputs, targets = _stacked(train.inputs, train.size), _stacked(train.targets, train.size)
+    loss = _load_loss(given)
+    train = task.train
+    inputs = _stacked(train.inputs, train.size)
+    targets = _stacked(train.targets, train.size)
+    # A trial run gives the names of the metrics that the loss returns.
     with torch.no_grad(), torch.random.fork_rng(devices=()), task.model.scratch(torch.device("cpu")) as blocks:
         value = from_inputs(inputs)
         for block, module in zip(task.model.blocks, blocks, strict=True):
@@ -89,21 +101,33 @@ def _load_loss(given: str) -> Loss:
 
 def _criterion_loss(criterion: Criterion, model: Callable[..., Any], batch: Any) -> tuple[Tensor, TensorSums]:
     inputs, targets = map(as_tuple, batch)
-    by_name = isinstance(criterion, BertPretraining) and hasattr(model, "config")
-    output = model(**dict(zip(BERT_INPUTS, inputs, strict=True))) if by_name else model(*inputs)
+    if isinstance(criterion, BertPretraining) and hasattr(model, "config"):  # a model of transformers
+        output = model(**dict(zip(BERT_INPUTS, inputs, strict=True)))
+    else:
+        output = model(*inputs)
     parts = output.values() if isinstance(output, Mapping) else as_tuple(output)
     counts = criterion.count(targets)
-    loss, sums = criterion(tuple(each for each in parts if isinstance(each, Tensor)), targets, counts)
-    hits = {name.replace("correct", "acc"): value for name, value in sums.items() if name.startswith("correct")}
-    return loss, {name: value / sums.get("masked", sums["samples"]).clamp(min=1) for name, value in hits.items()}
+    output_tensors = tuple(part for part in parts if isinstance(part, Tensor))
+    loss, sums = criterion(output_tensors, targets, counts)
+
+    accuracies = {}
+    for name, value in sums.items():
+        if name.startswith("correct"):
+            num_labels = sums.get("masked", sums["samples"]).clamp(min=1)
+            accuracies[name.replace("correct", "acc")] = value / num_labels
+    return loss, accuracies
 
 
 def _stacked(samples: Samples, size: int) -> Tensors:
+    """Return the first two samples as a batch. A data set of one sample gives it twice."""
     return tuple(torch.stack(column) for column in zip(samples[0], samples[1 % size], strict=True))
 
 
 def _batch(inputs: Tensors, targets: Tensors) -> tuple[Tensor | Tensors, Tensor | Tensors]:
-    return inputs[0] if len(inputs) == 1 else inputs, targets[0] if len(targets) == 1 else targets
+    """Return the (input, label) that a loss is given. A single column is a tensor, and several are a tuple."""
+    model_input = inputs[0] if len(inputs) == 1 else inputs
+    label = targets[0] if len(targets) == 1 else targets
+    return model_input, label
 
 
 @dataclass(frozen=True, eq=False)
@@ -135,7 +159,8 @@ class _Weights:
     def __getitem__(self, key: Key) -> Batch:
         if self.criterion is None:
             return (torch.ones(()),)
-        return (self.criterion.count(tuple(each[None] for each in self.targets[key]))[0],)
+        batch_of_one = tuple(column[None] for column in self.targets[key])
+        return (self.criterion.count(batch_of_one)[0],)
 
     def compared(self, index: int) -> Batch:
         """Return the labels, which ranks compare at the start."""
@@ -146,12 +171,16 @@ class _Computed:
     """Stands in for a model of blocks: returns the outputs that the pipeline has computed for these inputs."""
 
     def __init__(self, inputs: Tensors, outputs: Tensors) -> None:
-        self._inputs, self._outputs, self._called = inputs, outputs, False
-        self._versions = [each._version for each in inputs if not each.is_inference()]
+        self._inputs = inputs
+        self._outputs = outputs
+        self._called = False
+        # A change in place increases a tensor's version. Inference tensors have none.
+        self._versions = [tensor._version for tensor in inputs if not tensor.is_inference()]
 
     def __call__(self, *inputs: Any, **keywords: Any) -> Tensor | Tensors:
-        unchanged = self._versions == [each._version for each in self._inputs if not each.is_inference()]
-        if self._called or keywords or not unchanged or list(map(id, inputs)) != list(map(id, self._inputs)):
+        versions = [tensor._version for tensor in self._inputs if not tensor.is_inference()]
+        are_same_tensors = list(map(id, inputs)) == list(map(id, self._inputs))
+        if self._called or keywords or versions != self._versions or not are_same_tensors:
             raise UserError(_only_the_outputs("calls the model twice, or on another input than the batch's"))
         self._called = True
         return self._outputs[0] if len(self._outputs) == 1 else self._outputs
@@ -172,15 +201,22 @@ class _LossOfBlocks(WeightedMean):
 
     def __init__(self, loss: Loss, metrics: Sequence[str], *, labels: int) -> None:
         super().__init__(metrics, uneven=False)
-        self._loss, self._metrics, self._labels = loss, metrics, labels
+        self._loss = loss
+        self._metrics = metrics
+        self._labels = labels
 
     @override
     def count(self, targets: Tensors) -> Tensors:
-        return (torch.full((), float(len(targets[0])), device=targets[0].device),)
+        num_samples = len(targets[0])
+        return (torch.full((), float(num_samples), device=targets[0].device),)
 
     @override
     def __call__(self, outputs: Tensors, targets: Tensors, counts: Tensors) -> tuple[Tensor, TensorSums]:
-        labels, inputs = targets[: self._labels], targets[self._labels :]
-        outputs = tuple(each.float() if each.dtype in (torch.float16, torch.bfloat16) else each for each in outputs)
-        loss, metrics = loss_and_metrics(self._loss(_Computed(inputs, outputs), _batch(inputs, labels)))
-        return super().__call__((loss, *(metrics[name] for name in self._metrics)), targets, counts)
+        labels = targets[: self._labels]
+        inputs = targets[self._labels :]
+        half_dtypes = (torch.float16, torch.bfloat16)
+        outputs = tuple(output.float() if output.dtype in half_dtypes else output for output in outputs)
+        stand_in = _Computed(inputs, outputs)
+        loss, metrics = loss_and_metrics(self._loss(stand_in, _batch(inputs, labels)))
+        metric_values = [metrics[name] for name in self._metrics]
+        return super().__call__((loss, *metric_values), targets, counts)
