@@ -22,7 +22,8 @@ _TOKENIZER_FILES = re.compile(
     r"(tokenizer|tokenizer_config|special_tokens_map|added_tokens|vocab)\.json|(vocab|merges)\.txt|(tokenizer|spiece)\.model"
     r"|chat_template\.jinja"
 )
-_CONFIG, _CARD = "config.json", "README.md"
+_CONFIG = "config.json"
+_CARD = "README.md"
 
 
 def is_exported_file(path: Path) -> bool:
@@ -39,20 +40,24 @@ def replace_export(source: Path, target: Path, *, init: str | None = None) -> No
 
     A model stays if it is the base of the new adapter: named in its config, or by `init`.
     """
-    bases = _read_json(source / "adapter_config.json").get("base_model_name_or_path"), init
-    is_base = (source / "adapter_config.json").exists() and any(_is_same(base, target) for base in bases)
-    earlier = _adapter_files(target) | (set() if is_base else _model_files(target))
-    if (source / "tokenizer_config.json").exists() and (target / "tokenizer_config.json").exists() and not is_base:
-        earlier |= _matching(target, _TOKENIZER_FILES)
-    new = {file.relative_to(source) for file in source.rglob("*") if file.is_file()}
-    if (target / _CARD).exists() and Path(_CARD) not in earlier:
-        new.discard(Path(_CARD))
-    if Path(_CONFIG) in new and (target / _CONFIG).exists() and not _is_model_config(target / _CONFIG):
+    adapter_config = source / "adapter_config.json"
+    named_base = _read_json(adapter_config).get("base_model_name_or_path")
+    is_base = adapter_config.exists() and (_is_same(named_base, target) or _is_same(init, target))
+    old_files = _adapter_files(target)
+    if not is_base:
+        old_files |= _model_files(target)
+    both_have_tokenizer = (source / "tokenizer_config.json").exists() and (target / "tokenizer_config.json").exists()
+    if both_have_tokenizer and not is_base:
+        old_files |= _matching(target, _TOKENIZER_FILES)
+    new_files = {file.relative_to(source) for file in source.rglob("*") if file.is_file()}
+    if (target / _CARD).exists() and Path(_CARD) not in old_files:
+        new_files.discard(Path(_CARD))  # the user's own model card stays
+    if Path(_CONFIG) in new_files and (target / _CONFIG).exists() and not _is_model_config(target / _CONFIG):
         _set_aside(target / _CONFIG)
-    for name in sorted(new):
+    for name in sorted(new_files):
         (target / name).parent.mkdir(parents=True, exist_ok=True)
         (source / name).replace(target / name)
-    for name in earlier - new:
+    for name in old_files - new_files:
         (target / name).unlink()
 
 
@@ -66,7 +71,9 @@ def _model_files(directory: Path) -> set[Path]:
 
 def _adapter_files(directory: Path) -> set[Path]:
     names = _matching(directory, _ADAPTER_FILES)
-    return names | {Path(_CARD)} if names and _is_blank_card(directory / _CARD) else names
+    if names and _is_blank_card(directory / _CARD):
+        names.add(Path(_CARD))
+    return names
 
 
 def _matching(directory: Path, pattern: re.Pattern[str]) -> set[Path]:
@@ -82,24 +89,30 @@ def _is_blank_card(path: Path) -> bool:
     with suppress(OSError, ValueError, ImportError):
         from huggingface_hub import ModelCard, ModelCardData
 
-        text, _, versions = path.read_text(encoding="utf-8").split("---\n", 2)[-1].partition("### Framework versions")
-        is_blank = text.split() == ModelCard.from_template(ModelCardData()).text.split()
+        body = path.read_text(encoding="utf-8").split("---\n", 2)[-1]  # after the YAML header
+        text, _, versions = body.partition("### Framework versions")
+        template = ModelCard.from_template(ModelCardData()).text
+        is_blank = text.split() == template.split()
         return is_blank and re.fullmatch(r"(\s*- PEFT \S+)+\s*", versions) is not None
     return False
 
 
 def _is_same(given: object, directory: Path) -> bool:
-    return isinstance(given, str) and given != "" and Path(given).expanduser().resolve() == directory.resolve()
+    if not isinstance(given, str) or given == "":
+        return False
+    return Path(given).expanduser().resolve() == directory.resolve()
 
 
 def _read_json(path: Path) -> dict[str, Any]:
     with suppress(OSError, ValueError):
-        if isinstance(values := json.loads(path.read_bytes()), dict):
+        values = json.loads(path.read_bytes())
+        if isinstance(values, dict):
             return values
     return {}
 
 
 def _set_aside(path: Path) -> None:
     names = (path.with_name(f"{path.name}.{number}") for number in count(1))
-    kept = path.rename(next(name for name in names if not name.exists()))
+    free_name = next(name for name in names if not name.exists())
+    kept = path.rename(free_name)
     logger.warning(f"warning: {path} was not a model's config, and the export needs that name; it is now {kept}")

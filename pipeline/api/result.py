@@ -59,10 +59,12 @@ class Result:
     def __post_init__(self) -> None:
         object.__setattr__(self, "_left_out", LeftOutWeights(self._weights or {}, self.settings.init))
         if self._weights is not None:
-            self._unset.update({name: each for name, each in self._weights.items() if name.endswith(IS_NONE)})
-            state = {
-                name: unpacked(each) for name, each in self._weights.items() if not name.endswith((IS_NONE, ORIGIN))
-            }
+            state = {}
+            for name, value in self._weights.items():
+                if name.endswith(IS_NONE):
+                    self._unset[name] = value
+                elif not name.endswith(ORIGIN):
+                    state[name] = unpacked(value)
             object.__setattr__(self, "_weights", with_wrappers(self._model, state))
 
     @cached_property
@@ -72,7 +74,10 @@ class Result:
         Raises:
             UserError: the frozen weights of a peft model are read from `init` now, and have changed there.
         """
-        return None if self._weights is None else self._left_out.read(self._left_out.origins) | dict(self._weights)
+        if self._weights is None:
+            return None
+        frozen_weights = self._left_out.read(self._left_out.origins)
+        return frozen_weights | dict(self._weights)
 
     @property
     def is_main(self) -> bool:
@@ -90,7 +95,9 @@ class Result:
 
         It is built at the first use, without the other ranks.
         """
-        return None if self.weights is None else whole_model(self._model, {**self.weights, **self._unset})
+        if self.weights is None:
+            return None
+        return whole_model(self._model, {**self.weights, **self._unset})
 
     def generate(self, *args: Any, **kwargs: Any) -> Any:
         """Return the result of the trained model's `generate` in evaluation mode, on all ranks of this pipeline.
@@ -100,7 +107,8 @@ class Result:
         Raises:
             UserError: another rank of the pipeline does not, or the model has no `generate`.
         """
-        return (self._generation or Generation(self._model))(args, kwargs)
+        generation = self._generation or Generation(self._model)
+        return generation(args, kwargs)
 
     def export(self, path: str | os.PathLike[str], *, processing_class: Any = None) -> Path | None:
         """Write the final weights atomically on the main rank, and return where. Other ranks return None at once.
@@ -114,12 +122,16 @@ class Result:
         Raises:
             UserError: the path cannot be written, or the weights are NaN.
         """
-        processor = self._processing_class if checked_processing_class(processing_class) is None else processing_class
+        processor = checked_processing_class(processing_class)
+        if processor is None:
+            processor = self._processing_class
         if self._weights is None:
             return None
         if self._left_out.origins and not str(path).endswith(".safetensors"):
             module = self._model.recipe.template if isinstance(self._model, CutModel) else self._model
-            weights = {**self._left_out.read(self._left_out.part_of_adapters(module)), **self._weights, **self._unset}
+            # Of the frozen weights, only those that are saved with an adapter need to be read.
+            frozen_weights = self._left_out.read(self._left_out.part_of_adapters(module))
+            weights = {**frozen_weights, **self._weights, **self._unset}
         else:
             weights = {**(self.weights or {}), **self._unset}
         written = export_model(self._model, weights, path, init=self.settings.init, processing_class=processor)

@@ -71,8 +71,10 @@ _WITHOUT_COUNTERPART = """
 
 
 def advice_for(name: str) -> str | None:
-    """Return what to do in place of one of their arguments; None for any other name."""
-    ours = next((ours for theirs, ours in _OURS.items() if name in theirs.split()), None)
-    if ours is not None:
-        return f"in its place, give {ours}"
-    return "it has no counterpart here, so leave it out" if name in _WITHOUT_COUNTERPART.split() else None
+    """Return what to do in place of an argument of `Trainer` or `DataLoader`; None for any other name."""
+    for their_names, replacement in _OURS.items():
+        if name in their_names.split():
+            return f"in its place, give {replacement}"
+    if name in _WITHOUT_COUNTERPART.split():
+        return "it has no counterpart here, so leave it out"
+    return None
