@@ -35,7 +35,7 @@ class Options(NamedTuple):
 
     Attributes:
         keywords: field -> value, of the keyword arguments, including those that flags override.
-        flags: the same of the flags.
+        flags: field -> value, of the flags.
     """
 
     settings: Settings
@@ -63,17 +63,27 @@ def resolve_options(
         raise UserError(f"argv={argv!r}: expected a list of words, as in argv={argv.split()}")
     if argv is not None and (isinstance(argv, Mapping | bytes) or not isinstance(argv, Iterable)):
         raise UserError(f"argv={_shown(argv)}: expected a list of words, as in argv=['--epochs', '3']")
-    words = [str(word) for word in (default_argv() if argv is None else argv)]
+    if argv is None:
+        argv = default_argv()
+    arguments = [str(argument) for argument in argv]
+    loader_options = of_loader or {}
     with only_rank_zero_warns():
         parser = GivenOptionsParser()
-        by_keyword = parser.given([word for name, value in keywords.items() for word in _as_words(name, value)])
-        size = (of_loader or {}).get("batch_size")
-        if size is not None and keywords.get("batch_size") is not None and _plain(keywords["batch_size"]) != size:
-            raise UserError(f"batch_size={keywords['batch_size']}, but the DataLoader has {size}; give it in one place")
-        by_keyword = parser.given([f"{option(name)}={value}" for name, value in (of_loader or {}).items()]) | by_keyword
+        keyword_flags = []
+        for name, value in keywords.items():
+            keyword_flags += _as_words(name, value)
+        by_keyword = parser.given(keyword_flags)
+
+        loader_size = loader_options.get("batch_size")
+        keyword_size = keywords.get("batch_size")
+        if loader_size is not None and keyword_size is not None and _plain(keyword_size) != loader_size:
+            raise UserError(f"batch_size={keyword_size}, but the DataLoader has {loader_size}; give it in one place")
+        loader_flags = [f"{option(name)}={value}" for name, value in loader_options.items()]
+        by_keyword = parser.given(loader_flags) | by_keyword
+
         layers = [
             parser.given(arguments_in(os.environ, USER_ARGS), note=f"in {USER_ARGS}"),
-            parser.given(words, note=_note_on(words)),
+            parser.given(arguments, note=_note_on(arguments)),
             parser.given(arguments_in(os.environ, ADDED_ARGS)),
         ]
         by_flag: dict[str, Any] = {}
@@ -87,24 +97,39 @@ def resolve_options(
 
 def _note_on(words: Sequence[str]) -> str:
     """Return the remedy for an unknown flag among these."""
-    ours = {spelling for flag in FLAGS for spelling in (flag.field, flag.alias)}
-    for word in (word.partition("=")[0] for word in words if word.startswith("--")):
-        if (name := word[2:].replace("-", "_")) not in ours and (advice := advice_for(name)):
-            return f"{word} is Trainer's: {advice}; {_OWN_FLAGS}"
+    known_names = {spelling for flag in FLAGS for spelling in (flag.field, flag.alias)}
+    for argument in words:
+        if not argument.startswith("--"):
+            continue
+        given_flag = argument.partition("=")[0]
+        name = given_flag.removeprefix("--").replace("-", "_")
+        if name in known_names:
+            continue
+        advice = advice_for(name)
+        if advice:
+            return f"{given_flag} is Trainer's: {advice}; {_OWN_FLAGS}"
     return _OWN_FLAGS
 
 
 def default_argv() -> list[str]:
     """Return the script's arguments; none in a notebook or under pytest, where they are another program's."""
     # The variables that pytest sets would not do: a script that a test starts inherits them.
-    frames = traceback.walk_stack(sys._current_frames().get(threading.main_thread().ident or 0))
+    main_thread_id = threading.main_thread().ident or 0
+    frames = traceback.walk_stack(sys._current_frames().get(main_thread_id))
     in_pytest = any(str(frame.f_globals.get("__name__")).startswith("_pytest.") for frame, _ in frames)
-    return [] if in_notebook() or in_pytest else sys.argv[1:]
+    if in_notebook() or in_pytest:
+        return []
+    return sys.argv[1:]
 
 
 def _overridden(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
-    replaced = {name for names in _ALTERNATIVES if names & later.keys() for name in names}
-    return {name: value for name, value in earlier.items() if name not in replaced} | dict(later)
+    """Merge two layers of options. An option in `later` also removes its alternatives from `earlier`."""
+    replaced: set[str] = set()
+    for alternatives in _ALTERNATIVES:
+        if alternatives & later.keys():
+            replaced |= alternatives
+    kept = {name: value for name, value in earlier.items() if name not in replaced}
+    return kept | dict(later)
 
 
 def _as_words(name: str, value: Any) -> list[str]:
@@ -125,11 +150,14 @@ def _as_words(name: str, value: Any) -> list[str]:
     if takes_no_value and value is True:
         return [option(name)]
     takes_list = name in ("batch_size", "microbatches") or "," in (flag.metavar or "")
-    values = [_plain(each) for each in value] if takes_list and isinstance(value, tuple | list) else [value]
+    if takes_list and isinstance(value, tuple | list):
+        values = [_plain(item) for item in value]
+    else:
+        values = [value]
     kinds, expected = _accepted(flag, takes_list=takes_list)
-    if not values or any(isinstance(each, bool) or not isinstance(each, kinds) for each in values):
+    if not values or any(isinstance(item, bool) or not isinstance(item, kinds) for item in values):
         raise UserError(f"{name}={_shown(value)}: expected {expected}; --help describes {option(name)}")
-    texts = [os.fsdecode(each) if isinstance(each, os.PathLike) else str(each) for each in values]
+    texts = [os.fsdecode(item) if isinstance(item, os.PathLike) else str(item) for item in values]
     return [f"{option(name)}={','.join(texts)}"]
 
 
@@ -137,12 +165,15 @@ def _accepted(flag: Flag, *, takes_list: bool) -> tuple[tuple[type, ...], str]:
     """Return the types of an option's values, and their description. A string is read as on the command line."""
     if flag.convert is None:
         return (), "True or False"
-    if flag.metavar in ("BOOL", "NAME,NAME"):
-        return (str,), "True or False" if flag.metavar == "BOOL" else "a name or a list of names"
+    if flag.metavar == "BOOL":
+        return (str,), "True or False"
+    if flag.metavar == "NAME,NAME":
+        return (str,), "a name or a list of names"
     if takes_list:
         return (str, Number), "a number or a list of numbers"
     if flag.metavar in ("FILE", "DIR"):
-        return (str, os.PathLike), "a path" if flag.const is None else "a path, True or False"
+        description = "a path" if flag.const is None else "a path, True or False"
+        return (str, os.PathLike), description
     if flag.field == "name":
         return (str, os.PathLike, Number), "a string"
     if flag.convert is str or flag.choices:
@@ -168,7 +199,9 @@ def _flag_named(name: str) -> Flag:
         raise UserError(f"{name}= is an option of the built-in models and data sets only; leave it out")
     if name == "replan":
         raise UserError("replan= is the launcher's; give --replan there, as in heturun -w 4 --replan python3 SCRIPT")
-    if advice := advice_for(name):
+    advice = advice_for(name)
+    if advice:
         raise UserError(f"{name}= is not an option of heturun; {advice}")
-    near = "learning_rate" if name == "lr" else nearest(name, list(flags))
-    raise UserError(f"unknown option {name}=; " + (f"did you mean {near}=?" if near else "--help lists the options"))
+    suggestion = "learning_rate" if name == "lr" else nearest(name, list(flags))
+    remedy = f"did you mean {suggestion}=?" if suggestion else "--help lists the options"
+    raise UserError(f"unknown option {name}=; {remedy}")
