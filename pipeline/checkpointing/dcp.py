@@ -63,11 +63,8 @@ _FORWARDED_ERRORS: Mapping[str, type[Exception]] = {
     kind.__name__: kind for kind in (CoordinatorLost, Fenced, PeerLost, TooFewReplicas)
 }
 
-_CLEAR: tuple[type[Exception], ...] = (
-    UserError,
-    UntrustedMessage,
-    *_FORWARDED_ERRORS.values(),
-)  # errors whose own message is clear
+# Errors whose own message is clear, and which are therefore not wrapped.
+_CLEAR: tuple[type[Exception], ...] = (UserError, UntrustedMessage, *_FORWARDED_ERRORS.values())
 
 
 def _nothing() -> None:
@@ -188,10 +185,10 @@ def latest(directory: str | Path) -> Path:
     """Return the newest complete checkpoint in a directory; raises `UserError` if there is none."""
     if not Path(directory).is_dir():
         raise UserError(f"--resume {directory}: there is no such folder")
-    found = find_latest(directory)
-    if found is None:
+    checkpoint = find_latest(directory)
+    if checkpoint is None:
         raise UserError(f"--resume {directory}: there is no complete checkpoint in it (a folder step-N)")
-    return found
+    return checkpoint
 
 
 def read_values(checkpoint: str | Path) -> dict[str, Any]:
@@ -221,10 +218,13 @@ def load(checkpoint: str | Path, wanted: Mapping[str, Tensor]) -> None:
 
 
 def _load(checkpoint: Path, stored: Metadata, wanted: Mapping[str, Tensor], verified: set[str]) -> None:
+    """Fill the `wanted` tensors. Their files are checked unless they are in `verified`, and are added to it."""
     _check_wanted(checkpoint, stored, wanted)
-    if files := {info.relative_path for info in _infos(stored, wanted)} - verified:
-        _check_files(checkpoint, files)
-        verified |= files
+    needed_files = {info.relative_path for info in _infos(stored, wanted)}
+    unverified = needed_files - verified
+    if unverified:
+        _check_files(checkpoint, unverified)
+        verified |= unverified
     with _reading(checkpoint):
         state_dict_loader.load(
             {name: tensor.detach() for name, tensor in wanted.items()},
@@ -243,15 +243,16 @@ def read_weights(checkpoint: str | Path, *, prefix: str = "model.", init: str | 
         UserError: the checkpoint is damaged, or those weights are gone or have changed.
     """
     reader = _WeightReader(Path(checkpoint), prefix, init)
-    return reader.stored(reader.stored_names) | {name: reader.read(name) for name in reader.left_out}
+    stored_weights = reader.stored(reader.stored_names)
+    frozen_weights = {name: reader.read(name) for name in reader.left_out}
+    return stored_weights | frozen_weights
 
 
 def weight_reader(checkpoint: str | Path, *, init: str | None = None) -> Source:
     """Return the same weights as `read_weights`, to be read one by one."""
     reader = _WeightReader(Path(checkpoint), "model.", init)
-    return Source(
-        str(checkpoint), reader.shapes, reader.read, "checkpoint", read_values(checkpoint).get("settings", {})
-    )
+    settings = read_values(checkpoint).get("settings", {})
+    return Source(str(checkpoint), reader.shapes, reader.read, "checkpoint", settings)
 
 
 class _WeightReader:
@@ -262,43 +263,50 @@ class _WeightReader:
     """
 
     def __init__(self, checkpoint: Path, prefix: str, init: str | None) -> None:
-        self._checkpoint, self._prefix, self._base = checkpoint, prefix, BaseReader(init)
-        self._metadata, self._verified = _read_metadata(checkpoint), set[str]()
+        self._checkpoint = checkpoint
+        self._prefix = prefix
+        self._base = BaseReader(init)
+        self._metadata = _read_metadata(checkpoint)
+        self._verified: set[str] = set()
         self._items = {
             name: item
             for name, item in self._metadata.state_dict_metadata.items()
             if isinstance(item, TensorStorageMetadata)
         }
         self.stored_names = [name.removeprefix(prefix) for name in self._items if name.startswith(prefix)]
-        records = self._load(name for name in self._items if name.startswith(BASE) and prefix == "model.")
-        self._origins = {name.removeprefix(BASE): Origin.from_tensor(each) for name, each in records.items()}
-        self.left_out = {
-            entry_name(name, key): (name, key) for name, each in self._origins.items() for key in each.shapes
-        }
         self.shapes = {name: self._items[prefix + name].size for name in self.stored_names}
-        self.shapes |= {
-            each: torch.Size(self._origins[name].shapes[key]) for each, (name, key) in self.left_out.items()
-        }
+
+        records = {}
+        if prefix == "model.":  # only the model's weights are stored by reference
+            records = self._load(name for name in self._items if name.startswith(BASE))
+        self._origins = {name.removeprefix(BASE): Origin.from_tensor(record) for name, record in records.items()}
+        self.left_out: dict[str, tuple[str, str]] = {}
+        for weight_name, origin in self._origins.items():
+            for key, shape in origin.shapes.items():
+                name = entry_name(weight_name, key)
+                self.left_out[name] = (weight_name, key)
+                self.shapes[name] = torch.Size(shape)
         self._unread: dict[tuple[str, str], Tensor] = {}  # the other entries of the weight that was read last
 
     def stored(self, names: Iterable[str]) -> dict[str, Tensor]:
-        found = self._load(self._prefix + name for name in names)
-        return {name.removeprefix(self._prefix): tensor for name, tensor in found.items()}
+        tensors = self._load(self._prefix + name for name in names)
+        return {name.removeprefix(self._prefix): tensor for name, tensor in tensors.items()}
 
     def read(self, name: str) -> Tensor:
         if name not in self.left_out:
             return self.stored([name])[name]
-        weight, key = self.left_out[name]
-        unread = self._unread
-        if (tensor := unread.pop((weight, key), None)) is None:
-            entries, _ = self._base.read(weight, self._origins[weight])
-            tensor, self._unread = entries.pop(key), {(weight, each): value for each, value in entries.items()}
+        weight_name, key = self.left_out[name]
+        tensor = self._unread.pop((weight_name, key), None)
+        if tensor is None:
+            entries, _ = self._base.read(weight_name, self._origins[weight_name])
+            tensor = entries.pop(key)
+            self._unread = {(weight_name, other_key): entry for other_key, entry in entries.items()}
         return tensor
 
     def _load(self, names: Iterable[str]) -> dict[str, Tensor]:
         items = {name: self._items[name] for name in names}
         tensors = {
-            name: torch.empty(each.size, dtype=each.properties.dtype, device="cpu") for name, each in items.items()
+            name: torch.empty(item.size, dtype=item.properties.dtype, device="cpu") for name, item in items.items()
         }
         if tensors:
             _load(self._checkpoint, self._metadata, tensors, self._verified)
@@ -323,11 +331,14 @@ def export(
     """
     from safetensors.torch import save_file
 
-    named, values = read_weights(checkpoint, prefix=prefix, init=init), read_values(checkpoint)
-    for borrower, owner in (values.get("ties", {}) if ties is None else ties).items():
-        named[borrower] = named[owner].clone()
+    weights = read_weights(checkpoint, prefix=prefix, init=init)
+    values = read_values(checkpoint)
+    if ties is None:
+        ties = values.get("ties", {})
+    for alias, owner in ties.items():
+        weights[alias] = weights[owner].clone()  # safetensors refuses shared memory
     with atomic_replace(f"--export {path}", Path(path)) as unfinished:
-        save_file(named, unfinished, metadata=export_metadata(values.get("settings", {})))
+        save_file(weights, unfinished, metadata=export_metadata(values.get("settings", {})))
 
 
 class WriterGroup:
@@ -365,23 +376,24 @@ class WriterGroup:
                 outcome = [PeerLost.__name__, str(error)]
             else:
                 outcome = UserError(f"{self._what}: {first_line(error)}")
-        everyone = gather_values(outcome, self.group)
-        for kind, text in everyone:
+        outcomes = gather_values(outcome, self.group)
+        for kind, text in outcomes:
             if kind in _FORWARDED_ERRORS:
                 raise _FORWARDED_ERRORS[kind](text)
-        return [result for _, result in everyone]
+        return [result for _, result in outcomes]
 
     def check_all(self, ask: Callable[[], object]) -> None:
         """Call `ask` on every rank; if it raises on one, raise on all."""
 
-        def asked() -> None:
+        def ask_without_result() -> None:  # its result may not be JSON
             ask()
 
-        self.each(asked)
+        self.each(ask_without_result)
 
     def from_first(self, act: Callable[[], Any]) -> Any:
         """Call `act` on the first rank, and return its result on all."""
-        return self.each(act if self.is_first else _nothing)[0]
+        results = self.each(act if self.is_first else _nothing)
+        return results[0]
 
 
 def _check_finite(tensors: Mapping[str, Tensor], names: Collection[str]) -> None:
@@ -401,8 +413,9 @@ def _begin(directory: Path, step: int, writer: Writer) -> Path:
 
 def _begin_together(directory: Path, step: int, writer: Callable[[], Writer], ranks: WriterGroup) -> Path:
     """Return the temporary directory that the first rank makes; this host may have it under another path."""
-    theirs = Path(ranks.from_first(lambda: str(_begin(directory, step, writer()))))
-    return own if (own := directory.absolute() / theirs.name).is_dir() else theirs
+    path_on_first = Path(ranks.from_first(lambda: str(_begin(directory, step, writer()))))
+    local_path = directory.absolute() / path_on_first.name
+    return local_path if local_path.is_dir() else path_on_first
 
 
 def _check_shared(directory: Path, ranks: WriterGroup) -> None:
@@ -421,8 +434,8 @@ def _write_tensors(
     detached = {name: tensor.detach() for name, tensor in tensors.items()}
     try:
         with _quiet():
-            files = FileSystemWriter(stage_dir, sync_files=True, **options)
-            state_dict_saver.save(detached, storage_writer=files, no_dist=True)
+            storage_writer = FileSystemWriter(stage_dir, sync_files=True, **options)
+            state_dict_saver.save(detached, storage_writer=storage_writer, no_dist=True)
         sums = {}
         for path in list(stage_dir.glob("*.distcp")):
             name = dcp_metadata.file_of(stage, path.name)
@@ -430,9 +443,12 @@ def _write_tensors(
             sums[name] = file_checksum(directory / name)
     # CheckpointException is no Exception, and its message is a page long
     except (CheckpointException, OSError) as failed:
-        error = next(iter(failed.failures.values()))[0] if isinstance(failed, CheckpointException) else failed
-        why = describe_write_error(error, directory, needed_bytes=sum(tensor.nbytes for tensor in detached.values()))
-        raise UserError(f"stage {stage} cannot write: {why}") from None
+        error: BaseException = failed
+        if isinstance(failed, CheckpointException):
+            error, _ = next(iter(failed.failures.values()))
+        needed_bytes = sum(tensor.nbytes for tensor in detached.values())
+        reason = describe_write_error(error, directory, needed_bytes=needed_bytes)
+        raise UserError(f"stage {stage} cannot write: {reason}") from None
     return sums
 
 
@@ -451,16 +467,17 @@ def _write_manifest(
         path = folder / name
         if not path.is_file() or path.stat().st_size != file_sum.size:
             raise UserError(f"{name} of another host is not here; put --checkpoint on a file system all hosts share")
-    lists = {
+    stage_metadata = {
         stage: dcp_metadata.read_metadata_file(folder / f"stage-{stage}" / METADATA_FILE) for stage in range(len(sums))
     }
     try:
-        write_bytes(folder / METADATA_FILE, dcp_metadata.serialize_metadata(dcp_metadata.merge(lists)))
-        for stage in lists:
+        merged = dcp_metadata.merge(stage_metadata)
+        write_bytes(folder / METADATA_FILE, dcp_metadata.serialize_metadata(merged))
+        for stage in stage_metadata:
             shutil.rmtree(folder / f"stage-{stage}")
         files[METADATA_FILE] = file_checksum(folder / METADATA_FILE)
-        is_whole = not any(name.startswith(BASE) for each in lists.values() for name in each.state_dict_metadata)
-        manifest = Manifest(step, dict(values), files, writer.run, writer.job, next_number(directory), is_whole)
+        self_contained = not any(name.startswith(BASE) for name in merged.state_dict_metadata)
+        manifest = Manifest(step, dict(values), files, writer.run, writer.job, next_number(directory), self_contained)
         write_bytes(folder / VALUES_FILE, to_text(manifest).encode())
     except OSError as error:
         raise UserError(describe_write_error(error, folder)) from error
@@ -508,25 +525,31 @@ def _check_wanted(checkpoint: Path, tensors: Metadata, wanted: Mapping[str, Tens
 
 def _check_files(checkpoint: Path, names: set[str]) -> None:
     files = _read_manifest(checkpoint).files
-    for name in sorted(names - _fetch_if_snapshot(checkpoint, names - {METADATA_FILE})):
+    already_checked = _fetch_if_snapshot(checkpoint, names - {METADATA_FILE})
+    for name in sorted(names - already_checked):
         path = checkpoint / name
         try:
-            found = file_checksum(path)
+            checksum = file_checksum(path)
         except OSError as error:
             raise UserError(
                 f"checkpoint {checkpoint}: {name} cannot be read ({error.strerror}); {_remedy(checkpoint)}"
             ) from None
-        if name not in files or found != files[name]:
+        if name not in files or checksum != files[name]:
             raise UserError(f"checkpoint {checkpoint}: {name} is damaged; {_remedy(checkpoint)}")
 
 
 def _fetch_if_snapshot(checkpoint: Path, names: set[str]) -> set[str]:
     """Fetch from other hosts those files of a snapshot that are missing or damaged; return the files now intact."""
-    if (found := local_snapshot(checkpoint)) is None or (attempt := found[0].attempt()) is None:
+    snapshot = local_snapshot(checkpoint)
+    if snapshot is None:
+        return set()
+    store, snapshot_name = snapshot
+    attempt = store.attempt()
+    if attempt is None:
         return set()
     try:
         for name in sorted(names):
-            found[0].fetch(found[1], name, attempt.peers)
+            store.fetch(snapshot_name, name, attempt.peers)
     except ConnectionError as error:
         raise PeerLost(str(error)) from None
     except OSError as error:
@@ -540,11 +563,9 @@ def _infos(tensors: Metadata, wanted: Mapping[str, Tensor]) -> Iterator[Any]:
 
 def _remedy(checkpoint: Path) -> str:
     others = [path.name for path in checkpoints(checkpoint.parent) if path.name != checkpoint.name]
-    return (
-        f"--resume {checkpoint.parent / others[-1]} instead"
-        if others
-        else "there is no other checkpoint in that directory"
-    )
+    if not others:
+        return "there is no other checkpoint in that directory"
+    return f"--resume {checkpoint.parent / others[-1]} instead"
 
 
 @contextmanager

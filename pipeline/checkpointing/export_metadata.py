@@ -28,15 +28,17 @@ def export_metadata(stored_settings: Mapping[str, Any]) -> dict[str, str]:
     """Return the safetensors metadata for the weights of a run with these settings."""
     if stored_settings.get("model") != GOOGLENET:
         return dict(METADATA)
-    return METADATA | {"pooling": migrate_settings(stored_settings)["pooling"] or "floor"}
+    pooling = migrate_settings(stored_settings)["pooling"] or "floor"
+    return METADATA | {"pooling": pooling}
 
 
 def transformers_config(model: LayeredModel, settings: ModelConfig | None = None) -> dict[str, Any]:
     """Return the config.json of our BERT, with the dropout rates of `settings`; empty for other models."""
     if model.config.get("model_type") != "bert":
         return {}
-    is_built_in = settings is not None and settings.task == "bert" and find_model(settings.model) is not None
-    shape = asdict(shape_of(settings.model, settings.bert_config)) if settings and is_built_in else {}
+    shape = {}
+    if settings is not None and settings.task == "bert" and find_model(settings.model) is not None:  # a built-in BERT
+        shape = asdict(shape_of(settings.model, settings.bert_config))
     return {"architectures": ["BertForPreTraining"], **shape, **model.config, "tie_word_embeddings": bool(model.ties)}
 
 
@@ -51,7 +53,8 @@ def write_config(config: Mapping[str, Any], weights: Path) -> None:
     """
     if not config:
         return
-    path, existing = weights.with_name("config.json"), None
+    path = weights.with_name("config.json")
+    existing = None
     with suppress(OSError, ValueError):
         existing = json.loads(path.read_text())
     if existing == config:

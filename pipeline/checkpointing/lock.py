@@ -52,7 +52,8 @@ class Owner(NamedTuple):
 
     @property
     def description(self) -> str:
-        return f"process {self.pid} on {self.host.partition(' ')[0]}, since {self.since}"
+        hostname = self.host.partition(" ")[0]
+        return f"process {self.pid} on {hostname}, since {self.since}"
 
 
 class _LockFile(NamedTuple):
@@ -87,8 +88,10 @@ def judge(owner: Owner | None, *, job: str, here: str, alive: bool, age_s: float
     if owner is not None and owner.host == here:
         if alive:
             return "held"
-        return "free" if age_s > DEAD_S or not owner.shared else "wait"
-    return "free" if age_s > SILENT_S else "wait"
+        is_stale = age_s > DEAD_S or not owner.shared
+    else:
+        is_stale = age_s > SILENT_S
+    return "free" if is_stale else "wait"
 
 
 class DirectoryLock:
@@ -110,9 +113,13 @@ class DirectoryLock:
         clock: Callable[[], float],
         sleep: Callable[[float], None],
     ) -> None:
-        self.path, self.job = directory / NAME, job
-        self._directory, self._shared, self._touches = directory, shared, touches
-        self._clock, self._sleep = clock, sleep
+        self.path = directory / NAME
+        self.job = job
+        self._directory = directory
+        self._shared = shared
+        self._touches = touches
+        self._clock = clock
+        self._sleep = sleep
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._refresh, name="folder lock", daemon=True)
         self._thread.start()
@@ -130,17 +137,17 @@ class DirectoryLock:
                 if owner is not None:
                     return owner.run
         except OSError as error:
-            why = describe_write_error(error, self._directory)
-            raise UserError(f"--checkpoint {self._directory}: cannot be written: {why}") from error
+            reason = describe_write_error(error, self._directory)
+            raise UserError(f"--checkpoint {self._directory}: cannot be written: {reason}") from error
         return run
 
     def release(self) -> None:
         """Remove the lock, if this job holds it."""
         self.stop()
         try:
-            found = self._read()
-            if found is not None and found.owner is not None and found.owner.job == self.job:
-                self._remove(found)
+            lock = self._read()
+            if lock is not None and lock.owner is not None and lock.owner.job == self.job:
+                self._remove(lock)
         except OSError as error:  # the checkpoints are safe, whatever happens to the lock
             logger.warning(f"warning: the lock {self.path} cannot be released: {error}")
 
@@ -152,8 +159,10 @@ class DirectoryLock:
     def _refresh(self) -> None:
         while not self._stopped.wait(TOUCH_S):
             try:
-                found = self._read() if self._touches() else None
-                if found is not None and found.owner is not None and found.owner.job == self.job:
+                if not self._touches():
+                    continue
+                lock = self._read()
+                if lock is not None and lock.owner is not None and lock.owner.job == self.job:
                     os.utime(self.path)
             except FileNotFoundError:
                 continue  # another process of the job has released it
@@ -163,7 +172,8 @@ class DirectoryLock:
 
     def _create(self, run: str) -> bool:
         """Create the lock file, and return whether there was none."""
-        content = json.dumps(this_process(self.job, run, shared=self._shared)._asdict()).encode()
+        owner = this_process(self.job, run, shared=self._shared)
+        content = json.dumps(owner._asdict()).encode()
         try:
             descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
         except FileExistsError:
@@ -182,25 +192,29 @@ class DirectoryLock:
         Raises:
             UserError: another job holds it.
         """
-        first, announced = self._read(), False
+        first_seen = self._read()
+        announced = False
         deadline = self._clock() + DEAD_S + SILENT_S
-        while first is not None:
-            found = self._read()
-            if found is None:
+        while first_seen is not None:
+            lock = self._read()
+            if lock is None:
                 break
-            owner, here = found.owner, this_host()
+            owner = lock.owner
+            here = this_host()
             alive = owner is not None and owner.host == here and _is_running(owner)
-            verdict = judge(owner, job=self.job, here=here, alive=alive, age_s=self._now() - found.touched)
+            age_s = self._now() - lock.touched
+            verdict = judge(owner, job=self.job, here=here, alive=alive, age_s=age_s)
             if verdict == "ours":
                 return owner
-            if verdict == "held" or found.state != first.state or self._clock() > deadline:
+            has_changed = lock.state != first_seen.state  # touched or replaced, so its job is alive
+            if verdict == "held" or has_changed or self._clock() > deadline:
+                holder = "its lock is new" if owner is None else owner.description
                 raise UserError(
-                    f"--checkpoint {self._directory}: another job writes there "
-                    f"({'its lock is new' if owner is None else owner.description}); "
+                    f"--checkpoint {self._directory}: another job writes there ({holder}); "
                     "give another directory, or end that job first"
                 )
             if verdict == "free":
-                self._remove(found)
+                self._remove(lock)
                 break
             if not announced:
                 announced = True
@@ -215,8 +229,8 @@ class DirectoryLock:
             os.rename(self.path, aside)
         except FileNotFoundError:
             return  # another process has removed it
-        found = _read_lock(aside)
-        if found is not None and (found.owner, found.number) != (examined.owner, examined.number):
+        lock = _read_lock(aside)
+        if lock is not None and (lock.owner, lock.number) != (examined.owner, examined.number):
             with suppress(FileExistsError):
                 os.link(aside, self.path)
         os.unlink(aside)
@@ -236,17 +250,23 @@ def _read_lock(path: Path) -> _LockFile | None:
     """Read a lock file. The owner is None if it cannot be parsed, as while it is being written."""
     try:
         with open(path, "rb") as file:  # opening makes a network file system ask its server
-            state, content = os.fstat(file.fileno()), file.read()
+            stat = os.fstat(file.fileno())
+            content = file.read()
     except (FileNotFoundError, NotADirectoryError):
         return None
     owner = None
     with suppress(ValueError, TypeError, KeyError):
         fields = parse_json(content)
         owner = Owner(
-            str(fields["job"]), str(fields["run"]), str(fields["host"]), int(fields["pid"]),
-            float(fields["began"]), str(fields["since"]), bool(fields["shared"]),
-        )  # fmt: skip
-    return _LockFile(owner, state.st_ino, state.st_mtime)
+            job=str(fields["job"]),
+            run=str(fields["run"]),
+            host=str(fields["host"]),
+            pid=int(fields["pid"]),
+            began=float(fields["began"]),
+            since=str(fields["since"]),
+            shared=bool(fields["shared"]),
+        )
+    return _LockFile(owner, stat.st_ino, stat.st_mtime)
 
 
 def this_host() -> str:
@@ -261,7 +281,7 @@ def this_host() -> str:
 def _is_running(owner: Owner) -> bool:
     try:
         process = psutil.Process(owner.pid)
-        same = abs(process.create_time() - owner.began) < SAME_START_S
-        return same and bool(process.status() != psutil.STATUS_ZOMBIE)
+        is_same_process = abs(process.create_time() - owner.began) < SAME_START_S
+        return is_same_process and bool(process.status() != psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:
         return False

@@ -51,39 +51,47 @@ def select_checkpoint(settings: Settings) -> Selection:
     Raises:
         UserError: it must continue in the --checkpoint directory, and all checkpoints there are damaged.
     """
-    given, own = settings.resume_directory, settings.checkpoint
-    if given is None or own is None or settings.evaluate or local_snapshot(given):
-        return Selection(given)
-    if find_latest(own) is None:
+    resume_dir = settings.resume_directory
+    checkpoint_dir = settings.checkpoint
+    if resume_dir is None or checkpoint_dir is None or settings.evaluate or local_snapshot(resume_dir):
+        return Selection(resume_dir)
+    if find_latest(checkpoint_dir) is None:
         return Selection(settings.resume or None)
     if not settings.resume:
-        return _newest_intact(Path(own))
-    if not _has_continuation(Path(own), Path(given), settings):
-        return Selection(given)
-    found = _newest_intact(Path(own))
+        return _newest_intact(Path(checkpoint_dir))
+    if not _has_continuation(Path(checkpoint_dir), Path(resume_dir), settings):
+        return Selection(resume_dir)
+    selection = _newest_intact(Path(checkpoint_dir))
     warning = (
-        f"--checkpoint {own} already continues --resume {given}, so this run goes on from {found.path}; to go back, "
-        "give another --checkpoint directory"
+        f"--checkpoint {checkpoint_dir} already continues --resume {resume_dir}, so this run goes on from "
+        f"{selection.path}; to go back, give another --checkpoint directory"
     )
-    return found._replace(warnings=(*found.warnings, warning))
+    return selection._replace(warnings=(*selection.warnings, warning))
 
 
 def _has_continuation(own: Path, given: Path, settings: Settings) -> bool:
     """Return whether the newest checkpoint in `own` holds progress that resuming from `given` would lose."""
-    start = find_latest(given)
-    if given.resolve() == own.resolve() or (start is not None and start.resolve() == _resolved(find_latest(own))):
+    start_path = find_latest(given)
+    if given.resolve() == own.resolve():
         return False
-    newest = next(filter(None, map(_manifest, newest_first(own))), None)
+    if start_path is not None and start_path.resolve() == _resolved(find_latest(own)):
+        return False
+    readable_manifests = filter(None, map(_manifest, newest_first(own)))
+    newest = next(readable_manifests, None)
     if newest is None:
         return False
-    repeated, first = _was_resumed_from(newest, given), None if start is None else _manifest(start)
-    if given.resolve().parent == own.resolve():
-        return repeated and _same_attempt(newest.values["settings"], settings)
-    if first is None or not first.run:  # it is gone or damaged, or of a release that had no run ids
-        return repeated
-    if first.run != newest.run:
+
+    is_repeated_command = _was_resumed_from(newest, given)
+    start = None if start_path is None else _manifest(start_path)
+    if given.resolve().parent == own.resolve():  # a roll-back
+        return is_repeated_command and _same_attempt(newest.values["settings"], settings)
+    if start is None or not start.run:  # it is gone or damaged, or of a release that had no run ids
+        return is_repeated_command
+    if start.run != newest.run:
         return False
-    return newest.step > first.step or (repeated and not _was_resumed_from(first, own))
+    if newest.step > start.step:
+        return True
+    return is_repeated_command and not _was_resumed_from(start, own)
 
 
 def _resolved(path: Path | None) -> Path | None:
@@ -96,8 +104,13 @@ def _was_resumed_from(manifest: Manifest, path: Path) -> bool:
 
 
 def _same_attempt(stored: Mapping[str, Any], settings: Settings) -> bool:
-    given = {name: getattr(settings, name) for name in ATTEMPT_OPTIONS}
-    return all(now is None or isinstance(now, Default) or now == stored.get(name) for name, now in given.items())
+    """Return whether each of `ATTEMPT_OPTIONS` that the user has given has its stored value."""
+    for name in ATTEMPT_OPTIONS:
+        value = getattr(settings, name)
+        is_given = value is not None and not isinstance(value, Default)
+        if is_given and value != stored.get(name):
+            return False
+    return True
 
 
 def _manifest(checkpoint: Path) -> Manifest | None:
@@ -112,18 +125,20 @@ def _newest_intact(directory: Path) -> Selection:
         return Selection(str(directory))
     damaged: dict[Path, str] = {}
     for checkpoint in newest_first(directory):
-        if (damage := find_damage(checkpoint)) is None:
+        damage = find_damage(checkpoint)
+        if damage is None:
             break
         damaged[checkpoint] = damage
     else:
-        first, damage = next(iter(damaged.items()))
+        newest, damage = next(iter(damaged.items()))
         raise UserError(
-            f"checkpoint {first}: {damage}, and there is no other checkpoint in that directory that is intact; "
+            f"checkpoint {newest}: {damage}, and there is no other checkpoint in that directory that is intact; "
             "restore one from a copy, or give another --checkpoint directory"
         )
-    warnings = [f"checkpoint {path}: {why}; falling back to {checkpoint.name}" for path, why in damaged.items()]
+    warnings = [f"checkpoint {path}: {reason}; falling back to {checkpoint.name}" for path, reason in damaged.items()]
     for replica in find_replica_checkpoints(checkpoint):
-        if (damage := find_damage(replica)) is not None:
+        damage = find_damage(replica)
+        if damage is not None:
             damaged[replica] = damage
             warnings.append(f"checkpoint {replica}: {damage}; that replica resumes from the averaged weights")
     return Selection(str(checkpoint), tuple(map(str, damaged)), tuple(warnings))
@@ -134,9 +149,10 @@ def find_damage(checkpoint: Path) -> str | None:
 
     A read error or a newer format is no damage: the checkpoint may be good, and loading it reports the cause.
     """
-    name = VALUES_FILE
+    name = VALUES_FILE  # the file that is being read
     try:
-        for name, expected in from_text((checkpoint / VALUES_FILE).read_bytes()).files.items():
+        manifest = from_text((checkpoint / VALUES_FILE).read_bytes())
+        for name, expected in manifest.files.items():
             report_progress()
             if file_checksum(checkpoint / name) != expected:
                 return f"{name} is damaged"
