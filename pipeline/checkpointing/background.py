@@ -53,24 +53,30 @@ class Snapshot:
 
     def take(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return copies that are valid until the next call."""
-        self._buffers = {
-            name: self._buffers[name] if self._has_buffer(name, tensor) else torch.empty_like(tensor, device="cpu")
-            for name, tensor in tensors.items()
-        }
+        buffers = {}
+        for name, tensor in tensors.items():
+            if self._has_buffer(name, tensor):
+                buffers[name] = self._buffers[name]
+            else:
+                buffers[name] = torch.empty_like(tensor, device="cpu")
+        self._buffers = buffers
         return {name: self._buffers[name].copy_(tensor.detach()) for name, tensor in tensors.items()}
 
     def _has_buffer(self, name: str, tensor: Tensor) -> bool:
         buffer = self._buffers.get(name)
-        return buffer is not None and (buffer.shape, buffer.dtype) == (tensor.shape, tensor.dtype)
+        return buffer is not None and buffer.shape == tensor.shape and buffer.dtype == tensor.dtype
 
 
 def has_memory_for(needed_bytes: int, *, workers: int) -> bool:
     """Return whether each of this host's `workers` processes could allocate as much, if they are all like this one."""
     if not needed_bytes:
         return True
+    available_bytes = available_memory()
     # Slurm may enforce its limit without a cgroup; only `host_memory` knows that one.
-    free = min(available_memory(), host_memory() - workers * psutil.Process().memory_info().rss)
-    return bool(workers * needed_bytes <= MEMORY_SHARE * free)
+    limit_bytes = host_memory()
+    used_bytes = workers * psutil.Process().memory_info().rss
+    free_bytes = min(available_bytes, limit_bytes - used_bytes)
+    return bool(workers * needed_bytes <= MEMORY_SHARE * free_bytes)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,11 +117,17 @@ class BackgroundWrite:
     """
 
     def __init__(self, request: CheckpointRequest, directory: Path, *, timeout_s: float) -> None:
-        group = request.group
-        self._request, self._folder, self._timeout_s = request, directory, timeout_s
-        self._stage, self._stages = (0, 1) if group is None else (dist.get_rank(group), dist.get_world_size(group))
+        self._request = request
+        self._folder = directory
+        self._timeout_s = timeout_s
+        self._stage = 0
+        self._stages = 1
+        if request.group is not None:
+            self._stage = dist.get_rank(request.group)
+            self._stages = dist.get_world_size(request.group)
         self._generation = request.writer().generation if self._stage == 0 else 0
-        self._done, self._cancelled = threading.Event(), threading.Event()
+        self._done = threading.Event()
+        self._cancelled = threading.Event()
         self.saved: Path | None = None
         self.error: Exception | None = None
 
@@ -195,14 +207,22 @@ class BackgroundWrite:
                 _writing(directory, stage).unlink()
 
     def _commit(self, values: Mapping[str, Any]) -> Path | None:
-        request, directory, stages = self._request, self._folder, range(self._stages)
-        if not self._until(lambda: not any(_writing(directory, stage).exists() for stage in stages), self._timeout_s):
+        """Wait for all stages' parts and publish them; return None if the write was cancelled or fenced meanwhile."""
+        request = self._request
+        directory = self._folder
+        stages = range(self._stages)
+
+        def stages_have_finished() -> bool:
+            return not any(_writing(directory, stage).exists() for stage in stages)
+
+        def replicas_have_finished() -> bool:
+            return not unfinished_replica_checkpoints(request.directory, request.step, request.writer())
+
+        if not self._until(stages_have_finished, self._timeout_s):
             raise UserError(f"another stage has not written its part within {self._timeout_s:g} s")
         sums = [_read_result(directory, stage) for stage in stages]
         # A resume should find the per-replica checkpoints of this step, but can do without those of a stuck pipeline.
-        self._until(
-            lambda: not unfinished_replica_checkpoints(request.directory, request.step, request.writer()), REPLICAS_S
-        )
+        self._until(replicas_have_finished, REPLICAS_S)
         if self._cancelled.is_set() or self._is_fenced():
             return None
         return dcp.commit(
@@ -222,6 +242,7 @@ class BackgroundWrite:
         return False
 
     def _until(self, done: Callable[[], bool], within_s: float) -> bool:
+        """Poll until `done()`; return False if time runs out first, or the write is cancelled or fenced."""
         deadline = monotonic() + within_s
         while not self._cancelled.is_set():  # after that, asking for the writer would take the lock again
             if done():
@@ -246,7 +267,10 @@ def _read_result(directory: Path, stage: int) -> dict[str, list[int]]:
         result = json.loads(_result(directory, stage).read_text(encoding="utf-8"))
         _result(directory, stage).unlink()
     except (OSError, ValueError) as error:
-        cause = error if isinstance(error, OSError) else OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        if isinstance(error, OSError):
+            cause = error
+        else:  # the file is cut short, as on a full disk
+            cause = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         raise UserError(f"stage {stage} cannot write: {describe_write_error(cause, directory)}") from None
     if isinstance(result, str):
         raise UserError(result)

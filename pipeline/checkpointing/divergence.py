@@ -4,7 +4,7 @@
     trained parameters, running statistics        diverged      diverged
     other buffers, such as attention masks                      diverged
 
-Either is allowed in a tensor that the model was built with it in, and frozen parameters cannot diverge.
+A tensor that held such a value when the model was built may keep it. Frozen parameters cannot diverge.
 """
 
 from __future__ import annotations
@@ -31,21 +31,28 @@ class DivergenceCheck:
     def must_be_finite(self) -> list[str]:
         """Return the names, as in `Stage.model_state`, of the tensors that have diverged unless they are finite now."""
         buffers = buffer_names(self._stage.modules)
-        free = self._infinite | {name for name in buffers if not name.endswith(STATISTICS)}
-        return [
-            name
-            for name, tensor in self._changing().items()
-            if name not in self._undefined and (name not in free or math.isnan(_largest(tensor)))
-        ]
+        other_buffers = {name for name in buffers if not name.endswith(STATISTICS)}
+        may_be_infinite = self._infinite | other_buffers
+        names = []
+        for name, tensor in self._changing().items():
+            if name in self._undefined:
+                continue
+            # A tensor that may be infinite is listed only if it holds NaN, so that the check then fails.
+            if name not in may_be_infinite or math.isnan(_largest(tensor)):
+                names.append(name)
+        return names
 
     def _changing(self) -> dict[str, Tensor]:
+        """Return the tensors that training can change: buffers and trained parameters."""
         names = buffer_names(self._stage.modules) | {f"model.{name}" for name in self._stage.weights.slot_of}
         return {name: tensor for name, tensor in self._stage.model_state().items() if name in names}
 
 
 def _largest(tensor: Tensor) -> float:
     """Return the largest magnitude in a dense floating-point tensor, or NaN if it holds one; 0 for other tensors."""
-    dense = tensor.layout == torch.strided and not tensor.is_meta and tensor.numel()
-    if not (dense and tensor.is_floating_point() and tensor.element_size() > 1):
+    if tensor.layout != torch.strided or tensor.is_meta or tensor.numel() == 0:
         return 0.0
-    return float(torch.stack(torch.aminmax(tensor.detach())).abs().max())
+    if not tensor.is_floating_point() or tensor.element_size() <= 1:
+        return 0.0
+    extremes = torch.stack(torch.aminmax(tensor.detach()))  # `tensor.abs()` would allocate a copy
+    return float(extremes.abs().max())

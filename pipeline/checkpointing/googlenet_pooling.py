@@ -49,15 +49,24 @@ def _pooling_of_initial(path: str) -> str | None:
     source = open_source(path)
     if source.format == "mxnet":
         return _pooling_of_params(path)
-    metadata = export_metadata(source.metadata) if source.format == "checkpoint" else source.metadata
-    return "ceil" if metadata == METADATA else metadata.get("pooling")
+    metadata = source.metadata
+    if source.format == "checkpoint":
+        metadata = export_metadata(metadata)
+    if metadata == METADATA:  # an export from before the pooling was recorded
+        return "ceil"
+    return metadata.get("pooling")
 
 
 def _pooling_of_params(path: str) -> str | None:
-    """Return what our description beside PREFIX-EPOCH.params says; None beside MXNet's graph, or without either."""
+    """Return the pooling in the PREFIX-symbol.json of PREFIX-EPOCH.params; None if that is absent or MXNet's own."""
+    prefix = path.rpartition("-")[0]
     try:
-        found = parse_json(Path(f"{path.rpartition('-')[0]}-symbol.json").read_bytes())
+        symbol = parse_json(Path(f"{prefix}-symbol.json").read_bytes())
     except (OSError, ValueError):
         return None
-    ours = found.get("heturun") if isinstance(found, dict) else None
-    return str(ours.get("pooling", "ceil")) if isinstance(ours, dict) else None
+    if not isinstance(symbol, dict):
+        return None
+    description = symbol.get("heturun")
+    if not isinstance(description, dict):
+        return None
+    return str(description.get("pooling", "ceil"))

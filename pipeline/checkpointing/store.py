@@ -34,7 +34,10 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-SHARED, REPLICA = "shared", "replica"  # the kinds of checkpoint
+# The kinds of checkpoint.
+SHARED = "shared"
+REPLICA = "replica"
+
 AFTER_FAILURE_S = 2.0  # for a background write to finish when training has failed
 
 
@@ -50,7 +53,9 @@ class CheckpointStore:
     """
 
     def __init__(self, settings: CheckpointConfig, collectives: Collectives, resume: ResumeState | None = None) -> None:
-        self._settings, self._collectives, self._resume = settings, collectives, resume
+        self._settings = settings
+        self._collectives = collectives
+        self._resume = resume
         self._directory = None if settings.checkpoint is None else Path(settings.checkpoint)
         self.run = ""
         self._lock: DirectoryLock | None = None
@@ -84,11 +89,15 @@ class CheckpointStore:
             sleep=sleep,
         )
         try:
-            self._raise_everywhere(attempt(self._claim) if collectives.is_lead_pipeline() else None)
+            claim_error = None
+            if collectives.is_lead_pipeline():
+                claim_error = attempt(self._claim)
+            self._raise_everywhere(claim_error)
             with self._finishing_writes():
                 yield
         except BaseException as error:
-            if collectives.is_elastic and not (isinstance(error, Preempted) and error.whole_job):
+            is_job_preempted = isinstance(error, Preempted) and error.whole_job
+            if collectives.is_elastic and not is_job_preempted:
                 self._lock.stop()  # the rest of the job may continue, and keeps the lock
             else:
                 self._lock.release()
@@ -103,6 +112,7 @@ class CheckpointStore:
             raise error
 
     def _claim(self) -> None:
+        """Take the lock, refuse a directory of another run, and set damaged checkpoints aside."""
         assert self._lock is not None and self._directory is not None
         resumed = self._settings.resume_directory if self._resume is None else self._resume.folder
         latest = None if resumed is None else find_latest(resumed)
@@ -112,12 +122,15 @@ class CheckpointStore:
         if conflict is not None:
             self._lock.release()
             raise UserError(conflict)
-        for damaged in () if self._resume is None else self._resume.damaged:
+        damaged_checkpoints = () if self._resume is None else self._resume.damaged
+        for damaged in damaged_checkpoints:
             try:
-                logger.warning(f"warning: {damaged} is set aside as {set_aside(Path(damaged))}")
+                new_path = set_aside(Path(damaged))
+                logger.warning(f"warning: {damaged} is set aside as {new_path}")
             except OSError as error:
                 raise UserError(f"{damaged} is damaged, and cannot be renamed ({error.strerror}); move it") from None
-        if (control := self._collectives.world.control) is not None:
+        control = self._collectives.world.control
+        if control is not None:
             control.publish(CHECKPOINT_DIRECTORY, str(self._settings.checkpoint))
 
     def save(
@@ -144,6 +157,8 @@ class CheckpointStore:
         from pipeline.checkpointing.background import CheckpointRequest  # slow to import
 
         assert self._directory is not None
+        if finite is None:
+            finite = [name for name in tensors if name.startswith("model.")]
         request = CheckpointRequest(
             directory=self._directory,
             step=step,
@@ -153,7 +168,7 @@ class CheckpointStore:
             group=group,
             writer=lambda: self.writer()._replace(keep_every=self._settings.keep_every, best=best),
             ask=check_may_write,
-            finite=[name for name in tensors if name.startswith("model.")] if finite is None else finite,
+            finite=finite,
         )
         try:
             saved = self._write(SHARED, request, background=background)
@@ -203,17 +218,18 @@ class CheckpointStore:
         from pipeline.checkpointing.background import BackgroundWrite, Snapshot
 
         assert kind not in self._writes, "the snapshot is still being written"
-        world, before = self._collectives.world, next(iter(self._writes.values()), None)
+        world = self._collectives.world
+        earlier_write = next(iter(self._writes.values()), None)
         if background:
             snapshot = self._snapshots.setdefault(kind, Snapshot())
             write = BackgroundWrite.start(
-                request, snapshot, after=before, workers=world.local_size, timeout_s=world.timeout_s
+                request, snapshot, after=earlier_write, workers=world.local_size, timeout_s=world.timeout_s
             )
             if write is not None:
                 self._writes[kind] = write
                 return None
-        if before is not None:
-            before.wait()
+        if earlier_write is not None:
+            earlier_write.wait()
         return request.save()
 
     def collect(self, *, wait: bool) -> Path | None:
@@ -223,8 +239,9 @@ class CheckpointStore:
             UserError: on the first stage: writing failed, and --checkpoint-errors is stop.
         """
         saved = None
+        timeout_s = None if wait else 0.0
         for kind, write in list(self._writes.items()):
-            if not write.wait(None if wait else 0.0):
+            if not write.wait(timeout_s):
                 break
             del self._writes[kind]
             if isinstance(write.error, UserError):
@@ -232,32 +249,34 @@ class CheckpointStore:
             elif write.error is not None:
                 raise write.error
             elif kind == SHARED and write.saved is not None:
-                saved, self.failure = write.saved, ""
+                saved = write.saved
+                self.failure = ""
         return saved
 
     def _failed(self, kind: str, error: UserError) -> None:
-        why, warns = " ".join(str(error).split()), self._collectives.world.stage == 0
+        reason = " ".join(str(error).split())
+        is_first_stage = self._collectives.world.stage == 0
         if kind == REPLICA:
-            if warns:
-                logger.warning("WARNING: the per-replica state was not saved: %s", why)
+            if is_first_stage:
+                logger.warning("WARNING: the per-replica state was not saved: %s", reason)
             return
-        self.failure = why
+        self.failure = reason
         if self._settings.checkpoint_errors == "stop":
             raise error
-        if warns:
-            logger.warning("WARNING: NO CHECKPOINT: %s; retrying at the next checkpoint, if any", why)
+        if is_first_stage:
+            logger.warning("WARNING: NO CHECKPOINT: %s; retrying at the next checkpoint, if any", reason)
 
     @contextmanager
     def _finishing_writes(self) -> Iterator[None]:
         """After the body, give the background writes a moment, and keep the rest from being published."""
-        patience_s = AFTER_FAILURE_S
+        grace_s = AFTER_FAILURE_S
         try:
             yield
         except KeyboardInterrupt:
-            patience_s = 0.0
+            grace_s = 0.0
             raise
         finally:
-            deadline = monotonic() + patience_s
+            deadline = monotonic() + grace_s
             for write in self._writes.values():
                 write.wait(max(0.0, deadline - monotonic()))
                 write.cancel()
@@ -278,7 +297,9 @@ class CheckpointStore:
         """Raise one `UserError` for a missing last checkpoint and all non-empty `other_failures`, ending in `note`."""
         failures = [text for text in (self.failure, *other_failures) if text]
         if failures:
-            details = "; ".join([*failures, note] if note else failures)
+            details = "; ".join(failures)
+            if note:
+                details += f"; {note}"
             raise UserError(f"the run finished, but some outputs were not written: {details}")
 
 
@@ -296,19 +317,22 @@ def directory_conflict(directory: Path, resumed: str | None, *, run: str) -> str
         resumed: the directory that this run resumes from.
         run: the id of the run that wrote the checkpoint there.
     """
-    found = checkpoints(directory)
-    if not found:
+    existing = checkpoints(directory)
+    if not existing:
         return None
     if resumed is None:
         return (
-            f"--checkpoint {directory}: there are checkpoints of an earlier run in it (the last: {found[-1].name}); "
+            f"--checkpoint {directory}: there are checkpoints of an earlier run in it (the last: {existing[-1].name}); "
             "give --resume to continue that run, or another directory"
         )
-    if Path(resumed).resolve() in (directory.resolve(), *(path.resolve() for path in found)):
+    resumed_path = Path(resumed).resolve()
+    paths_here = [path.resolve() for path in (directory, *existing)]
+    if resumed_path in paths_here:
         return None
-    if all(run_of(path) == run != "" for path in found):
+    is_same_run = all(run_of(path) == run for path in existing)
+    if is_same_run and run != "":  # checkpoints of format 1 have no run id
         return None
     return (
         f"--checkpoint {directory}: there are checkpoints in it of another run than that of --resume {resumed} "
-        f"(the last one: {found[-1].name}); give another directory"
+        f"(the last one: {existing[-1].name}); give another directory"
     )
