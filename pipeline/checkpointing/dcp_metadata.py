@@ -47,7 +47,7 @@ _CLASSES = (
 _KNOWN: Mapping[tuple[str, str], Any] = {
     **{(metadata.__name__, name): getattr(metadata, name) for name in _CLASSES},
     (filesystem.__name__, "_StorageInfo"): filesystem._StorageInfo,
-    **{("torch", name): found for name, found in vars(torch).items() if isinstance(found, torch.dtype)},
+    **{("torch", name): value for name, value in vars(torch).items() if isinstance(value, torch.dtype)},
     ("torch", "Size"): torch.Size,
     ("torch.serialization", "_get_layout"): _layout,
     ("builtins", "getattr"): _enum_member,
@@ -86,16 +86,17 @@ def read_metadata_file(path: Path) -> Metadata:
     """
     with open(path, "rb") as file:
         try:
-            found = _Unpickler(file).load()
+            unpickled = _Unpickler(file).load()
         except OSError:
             raise
         except Exception as error:  # a damaged pickle can raise anything
-            raise ValueError(f"it is no list of tensors: {' '.join(str(error).split())[:200]}") from None
-    problem = _find_problem(found)
+            reason = " ".join(str(error).split())[:200]
+            raise ValueError(f"it is no list of tensors: {reason}") from None
+    problem = _find_problem(unpickled)
     if problem is not None:
         raise ValueError(f"it is no list of tensors: {problem}")
-    found.storage_meta = StorageMeta()
-    tensors: Metadata = found
+    unpickled.storage_meta = StorageMeta()
+    tensors: Metadata = unpickled
     return tensors
 
 
@@ -109,18 +110,20 @@ def merge(by_stage: Mapping[int, Metadata], *, rename: bool = True) -> Metadata:
 
     Each stage wrote alone and so used the same file names, which `file_of` makes unique if `rename` is set.
     """
-    whole = Metadata(state_dict_metadata={}, planner_data={}, storage_data={}, storage_meta=StorageMeta())
+    merged = Metadata(state_dict_metadata={}, planner_data={}, storage_data={}, storage_meta=StorageMeta())
     for stage, tensors in sorted(by_stage.items()):
-        new = tensors.state_dict_metadata.keys() - whole.state_dict_metadata.keys()
-        whole.state_dict_metadata |= {name: tensors.state_dict_metadata[name] for name in sorted(new)}
-        whole.planner_data |= {name: path for name, path in (tensors.planner_data or {}).items() if name in new}
-        whole.storage_data |= {
-            index: dataclasses.replace(info, relative_path=file_of(stage, info.relative_path)) if rename else info
-            for index, info in tensors.storage_data.items()
-            if index.fqn in new
-        }
-        whole.version = tensors.version
-    return whole
+        new_names = tensors.state_dict_metadata.keys() - merged.state_dict_metadata.keys()
+        merged.state_dict_metadata |= {name: tensors.state_dict_metadata[name] for name in sorted(new_names)}
+        planner_data = tensors.planner_data or {}
+        merged.planner_data |= {name: path for name, path in planner_data.items() if name in new_names}
+        for index, info in tensors.storage_data.items():
+            if index.fqn not in new_names:
+                continue
+            if rename:
+                info = dataclasses.replace(info, relative_path=file_of(stage, info.relative_path))
+            merged.storage_data[index] = info
+        merged.version = tensors.version
+    return merged
 
 
 def file_of(stage: int, name: str) -> str:
@@ -142,15 +145,16 @@ def _find_problem(found: Any) -> str | None:
     """Return what is invalid in unpickled metadata, or None; every field that is used later is checked."""
     if not isinstance(found, Metadata):
         return f"it holds a {type(found).__name__}"
-    stored, places = (getattr(found, name, None) for name in ("state_dict_metadata", "storage_data"))
-    if not isinstance(stored, dict) or not isinstance(places, dict):
+    stored = getattr(found, "state_dict_metadata", None)
+    locations = getattr(found, "storage_data", None)
+    if not isinstance(stored, dict) or not isinstance(locations, dict):
         return "it does not say which tensors there are, and where"
     if not isinstance(getattr(found, "planner_data", None), dict | None):
         return "the names of its tensors make no sense"
     for name, item in stored.items():
         if not isinstance(name, str) or not _is_item(item):
             return f"{name!r:.60} is not described as a tensor is"
-    for index, info in places.items():
+    for index, info in locations.items():
         if not _is_place(index, info):
             return f"a tensor lies at {info!r:.100}, which is no place in a file beside it"
     return None
@@ -170,20 +174,25 @@ def _is_item(item: Any) -> bool:
 
 
 def _is_chunk(chunk: Any) -> bool:
-    return isinstance(chunk, metadata.ChunkStorageMetadata) and all(
-        isinstance(getattr(chunk, name, None), torch.Size) for name in ("offsets", "sizes")
+    return (
+        isinstance(chunk, metadata.ChunkStorageMetadata)
+        and isinstance(getattr(chunk, "offsets", None), torch.Size)
+        and isinstance(getattr(chunk, "sizes", None), torch.Size)
     )
 
 
 def _is_place(index: Any, info: Any) -> bool:
     if not isinstance(index, metadata.MetadataIndex) or not isinstance(info, filesystem._StorageInfo):
         return False
-    fqn, path = getattr(index, "fqn", None), getattr(info, "relative_path", None)
-    numbers = getattr(info, "offset", None), getattr(info, "length", None)
+    fqn = getattr(index, "fqn", None)
+    path = getattr(info, "relative_path", None)
+    offset = getattr(info, "offset", None)
+    length = getattr(info, "length", None)
     return (
         isinstance(fqn, str)
         and isinstance(path, str)
-        and path == Path(path).name not in ("", "..")  # a file in the checkpoint's directory, and nowhere else
-        and all(isinstance(number, int) and number >= 0 for number in numbers)
+        and path == Path(path).name  # a file in the checkpoint's directory, and nowhere else
+        and path not in ("", "..")
+        and all(isinstance(number, int) and number >= 0 for number in (offset, length))
         and not getattr(info, "transform_descriptors", None)
     )

@@ -21,7 +21,8 @@ from typing import Any, NamedTuple
 from pipeline.core.io.atomic_write import FileChecksum
 from pipeline.core.io.safe_parse import parse_json
 
-FORMAT, SELF_CONTAINED_FORMAT = 3, 2
+FORMAT = 3
+SELF_CONTAINED_FORMAT = 2
 HEAD_BYTES = 512
 _HEAD = re.compile(
     rb'^\{\s*"format": [23],\s*"run": "([^"\\]*)",\s*"job": "([^"\\]*)",\s*"number": (\d+),\s*"step": (\d+),'
@@ -59,7 +60,8 @@ def head(text: bytes) -> ManifestHeader:
     match = _HEAD.search(text)
     if match is None:
         return ManifestHeader("", "", 0, 0)
-    return ManifestHeader(match[1].decode(), match[2].decode(), int(match[3]), int(match[4]))
+    run, job, number, step = match.groups()
+    return ManifestHeader(run.decode(), job.decode(), int(number), int(step))
 
 
 def to_text(manifest: Manifest) -> str:
@@ -95,16 +97,23 @@ def from_text(text: str | bytes) -> Manifest:
         raise ValueError("is damaged")
     if fields["format"] > FORMAT:
         raise NewerFormat(f"is of format {fields['format']}, and this version knows those up to {FORMAT}")
-    if fields["format"] > 1 and fields.pop("sum", None) != _sum(fields):
-        raise ValueError("is damaged")
-    step, values, files = (fields.get(name) for name in ("step", "values", "files"))
-    run, job, number = fields.get("run", ""), fields.get("job", ""), fields.get("number", 0)
+    if fields["format"] > 1:
+        stored_sum = fields.pop("sum", None)  # it covers the other fields
+        if stored_sum != _sum(fields):
+            raise ValueError("is damaged")
+    step = fields.get("step")
+    values = fields.get("values")
+    files = fields.get("files")
+    run = fields.get("run", "")
+    job = fields.get("job", "")
+    number = fields.get("number", 0)
     if not (isinstance(step, int) and isinstance(values, dict) and isinstance(files, dict)):
         raise ValueError("is damaged")
     if not (isinstance(run, str) and isinstance(job, str) and isinstance(number, int)):
         raise ValueError("is damaged")
     sums = {name: _file_sum(pair) for name, pair in files.items()}
-    return Manifest(step, values, sums, run, job, number, fields["format"] <= SELF_CONTAINED_FORMAT)
+    self_contained = fields["format"] <= SELF_CONTAINED_FORMAT
+    return Manifest(step, values, sums, run, job, number, self_contained)
 
 
 def _file_sum(pair: Any) -> FileChecksum:
