@@ -52,17 +52,29 @@ class Lockstep(TorchFunctionMode):
         self, model: nn.Module, plan: Plan, link: StageLink, device: torch.device, borrowed: Collection[int]
     ) -> None:
         super().__init__()
-        self._plan, self._link, self._device = plan, link, device
-        self._interceptor, self._classes = Interceptor(model, plan.units), {**plan.classes, "builtins.dict": dict}
+        self._plan = plan
+        self._link = link
+        self._device = device
+        self._interceptor = Interceptor(model, plan.units)
+        self._classes = {**plan.classes, "builtins.dict": dict}
         self._state = dict(named_state(model))
-        own = {name: each.nbytes for name, each in self._state.items() if not (each.is_meta or id(each) in borrowed)}
-        held = list(enumerate(link.gather_values(own)))
-        self._holders = {name: (stage, size) for stage, sizes in reversed(held) for name, size in sizes.items()}
-        self._names = {id(each): name for name, each in self._state.items() if name in self._holders}
+
+        local_sizes = {}
+        for name, tensor in self._state.items():
+            if not tensor.is_meta and id(tensor) not in borrowed:
+                local_sizes[name] = tensor.nbytes
+        stage_sizes = link.gather_values(local_sizes)
+        self._holders: dict[str, tuple[int, int]] = {}  # name -> (the first stage that holds it, its bytes)
+        for stage in reversed(range(len(stage_sizes))):
+            for name, size in stage_sizes[stage].items():
+                self._holders[name] = (stage, size)
+
+        self._names = {id(tensor): name for name, tensor in self._state.items() if name in self._holders}
         self._owners: dict[Unit, int] = {}
         self._lent: set[tuple[str, int]] = set()  # (name, the stage that has a copy)
         self._undo = ExitStack()
-        self._inside = self._all_know_of_failure = False
+        self._inside = False  # whether a unit is running
+        self._all_know_of_failure = False
 
     def __call__(self, function: Callable[[], Any]) -> Any:
         """Return the function's result.
@@ -72,12 +84,13 @@ class Lockstep(TorchFunctionMode):
             UserError: the stages have taken different paths through it.
         """
         with self._undo:
-            self._undo.callback(FORWARD_DEVICE.reset, FORWARD_DEVICE.set(self._device))
+            token = FORWARD_DEVICE.set(self._device)
+            self._undo.callback(FORWARD_DEVICE.reset, token)
             try:
                 with self, self._interceptor.handling(self._call_unit):
                     result = function()
             except Exception as error:
-                if not self._all_know_of_failure:
+                if not self._all_know_of_failure:  # the other stages receive this in their next `_agree`
                     self._link.gather([_FAILED, 0, 0])
                     self._link.gather_values(f"{type(error).__name__}: {error!s:.300}")
                 raise
@@ -85,13 +98,15 @@ class Lockstep(TorchFunctionMode):
             return result
 
     def _agree(self, name: str, mine: int, lengths: Sequence[int] = (0, 0)) -> list[list[int]]:
-        """Check that all stages are at the same call with the same checksum; return the `lengths` that each gave."""
-        self._all_know_of_failure = True
+        """Check that all stages are at call `name` with the checksum `mine`; return the `lengths` that each gave."""
+        self._all_know_of_failure = True  # an error in here reaches every stage
         rows = self._link.gather([zlib.crc32(name.encode(), mine), *lengths])
-        if any(row[0] == _FAILED for row in rows):
-            stage, error = next(each for each in enumerate(self._link.gather_values("")) if each[1])
-            raise PeerLost(f"generate has failed on stage {stage} with {error}")
-        if any(row[0] != rows[0][0] for row in rows):
+        checksums = [row[0] for row in rows]
+        if _FAILED in checksums:
+            errors = self._link.gather_values("")
+            failed_stage = next(stage for stage, error in enumerate(errors) if error)
+            raise PeerLost(f"generate has failed on stage {failed_stage} with {errors[failed_stage]}")
+        if len(set(checksums)) > 1:
             raise UserError(
                 f"the stages disagree in generate, at {name}; give use_cache=False if the model has a cache of its own "
                 "kind, and nothing that depends on the rank or the clock, such as max_time="
@@ -103,45 +118,55 @@ class Lockstep(TorchFunctionMode):
 
     @override
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name, call = function_name(function), partial(function, *args, **(kwargs or {}))
+        name = function_name(function)
+        call = partial(function, *args, **(kwargs or {}))
         if self._inside or name in METADATA or name in GRAD_FLAGS:
             return call()
-        read = args[:1] if name in FIRST_ARGUMENT_ONLY else (args, kwargs)
-        if names := self._state_in(read):
-            return self._shared(name, self._gather_on_one(names), call, list(leaves(read)))
+        operands = args[:1] if name in FIRST_ARGUMENT_ONLY else (args, kwargs)
+        weight_names = self._state_in(operands)
+        if weight_names:
+            owner = self._gather_on_one(weight_names)
+            return self._shared(name, owner, call, list(leaves(operands)))
         if name in RANDOM and name != "dropout":  # all stages draw, so that their generators stay in step
             drawn = call()
-            return drawn.copy_(self._shared(name, 0, drawn.clone, []))
+            drawn_on_first = self._shared(name, 0, drawn.clone, [])
+            return drawn.copy_(drawn_on_first)
         return call()
 
     def _state_in(self, value: Any) -> list[str]:
-        return [self._names[id(each)] for each in tensors_in(value) if id(each) in self._names]
+        """Return the names of the model's weights and buffers in a nested value."""
+        return [self._names[id(tensor)] for tensor in tensors_in(value) if id(tensor) in self._names]
 
     def _gather_on_one(self, names: Sequence[str]) -> int:
         """Return the stage that holds most of these weights, having sent it copies of the others for this call."""
-        sizes = Counter[int]()
-        for stage, size in (self._holders[name] for name in names):
-            sizes[stage] += size
-        owner = max(sizes, key=sizes.__getitem__, default=0)
+        bytes_by_stage = Counter[int]()
+        for name in names:
+            stage, size = self._holders[name]
+            bytes_by_stage[stage] += size
+        owner = max(bytes_by_stage, key=bytes_by_stage.__getitem__, default=0)
         self._lend(names, owner)
         return owner
 
     def _lend(self, names: Sequence[str], borrower: int) -> None:
+        """Give the stage `borrower` copies of these weights until the end of the call. All stages call it."""
         for name in names:
-            holder, tensor = self._holders[name][0], self._state[name]
-            if holder != borrower and (name, borrower) not in self._lent:
-                self._lent.add((name, borrower))
-                value = self._shared(name, holder, tensor.detach, [])
-                if self._link.rank == borrower:
-                    if isinstance(tensor, Released):
-                        self._undo.callback(release, tensor, tensor._location, tensor._stage_device)
-                    else:
-                        self._undo.callback(give_value, tensor, tensor.data)
-                    give_value(tensor, value)
+            holder, _ = self._holders[name]
+            tensor = self._state[name]
+            if holder == borrower or (name, borrower) in self._lent:
+                continue
+            self._lent.add((name, borrower))
+            value = self._shared(name, holder, tensor.detach, [])
+            if self._link.rank == borrower:
+                if isinstance(tensor, Released):
+                    self._undo.callback(release, tensor, tensor._location, tensor._stage_device)
+                else:
+                    self._undo.callback(give_value, tensor, tensor.data)
+                give_value(tensor, value)
 
     def _call_unit(self, unit: Unit, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         on_top = _get_current_function_mode() is self  # type: ignore[no-untyped-call]
-        with _pop_mode_temporarily() if on_top else nullcontext():
+        without_this_mode = _pop_mode_temporarily() if on_top else nullcontext()
+        with without_this_mode:
             self._inside = True
             try:
                 return self._unit_result(unit, partial(function, *args, **kwargs), [*args, *kwargs.values()])
@@ -151,29 +176,38 @@ class Lockstep(TorchFunctionMode):
     def _unit_result(self, unit: Unit, call: Callable[[], Any], given: Sequence[Any]) -> Any:
         """Compute or receive a unit's result, and its effects on hooks, caches, containers and attributes."""
         if unit not in self._owners:
-            self._owners[unit] = self._gather_on_one([n for n in self._holders if n.startswith(f"{unit.path}.")])
-        owner, arguments = self._owners[unit], list(leaves(given))
+            weight_names = [name for name in self._holders if name.startswith(f"{unit.path}.")]
+            self._owners[unit] = self._gather_on_one(weight_names)
+        owner = self._owners[unit]
+        arguments = list(leaves(given))
         self._lend(self._state_in(arguments), owner)
-        caches, homes = _caches_in(arguments), self._plan.attributes.get(unit.path, ())
+        caches = _caches_in(arguments)
+        attribute_paths = self._plan.attributes.get(unit.path, ())
 
         def compute() -> tuple[Any, ...]:
-            before = [_items(each) for each in given]
+            items_before = [_items(argument) for argument in given]
             with _recording(unit, caches) as (hook_calls, updates):
                 result = call()
-            changed = [(n, _items(each)) for n, each in enumerate(given) if not _is_same(before[n], _items(each))]
-            attributes = [vars(unit.module.get_submodule(path)).get(name) for path, name in homes]
+            changed = []
+            for index, argument in enumerate(given):
+                items_after = _items(argument)
+                if not _is_same(items_before[index], items_after):
+                    changed.append((index, items_after))
+            attributes = [vars(unit.module.get_submodule(path)).get(name) for path, name in attribute_paths]
             return result, hook_calls, updates, changed, attributes
 
         result, hook_calls, updates, changed, attributes = self._shared(unit.path, owner, compute, arguments)
         if self._link.rank != owner:
             for part, args, output in hook_calls:
-                call_hooks(unit.parts[part], args, {}, [output], lambda each: getattr(each, "_location", None))
+                call_hooks(unit.parts[part], args, {}, [output], lambda tensor: getattr(tensor, "_location", None))
             for index, method, described in updates:
-                args, kwargs = tape.rebuild(described, partial(_stand_in, caches[index], self._device), self._classes)
-                getattr(caches[index], method)(*args, **kwargs)
+                cache = caches[index]
+                make_stand_in = partial(_stand_in, cache, self._device)
+                args, kwargs = tape.rebuild(described, make_stand_in, self._classes)
+                getattr(cache, method)(*args, **kwargs)
             for index, items in changed:
                 _set_items(given[index], items)
-            for (path, name), value in zip(homes, attributes, strict=True):
+            for (path, name), value in zip(attribute_paths, attributes, strict=True):
                 setattr(unit.module.get_submodule(path), name, value)
         return result
 
@@ -182,49 +216,66 @@ class Lockstep(TorchFunctionMode):
     def _shared(self, name: str, owner: int, compute: Callable[[], Any], arguments: Sequence[Any]) -> Any:
         """Return on every stage what `compute` returns on `owner`, and repeat its writes to the arguments."""
         inputs = {
-            n: each for n, each in enumerate(arguments) if isinstance(each, Tensor) and id(each) not in self._names
+            index: argument
+            for index, argument in enumerate(arguments)
+            if isinstance(argument, Tensor) and id(argument) not in self._names
         }
-        mine = checksum(list(inputs.values()), limit=_CHECKED_ELEMENTS)
+        input_checksum = checksum(list(inputs.values()), limit=_CHECKED_ELEMENTS)
         if self._link.rank != owner:
-            described, length = self._agree(name, mine)[owner]
-            result, written = self._unpacked(self._link.broadcast(length, owner), described, arguments)
+            description_bytes, total_bytes = self._agree(name, input_checksum)[owner]
+            result, written = self._unpacked(self._link.broadcast(total_bytes, owner), description_bytes, arguments)
             for index, value in written:
                 inputs[index].copy_(value)
             return result
-        versions = {n: each._version for n, each in inputs.items() if not each.is_inference()}
+
+        # A write in place increases a tensor's version. Inference tensors have none.
+        versions = {index: tensor._version for index, tensor in inputs.items() if not tensor.is_inference()}
         result = compute()
-        written = [(n, inputs[n].clone()) for n, version in versions.items() if inputs[n]._version != version]
+        written = []
+        for index, version in versions.items():
+            if inputs[index]._version != version:
+                written.append((index, inputs[index].clone()))
         parts = self._packed((result, written), arguments)
-        self._agree(name, mine, (len(parts[0]), sum(map(len, parts))))
+        description_bytes = len(parts[0])
+        total_bytes = sum(map(len, parts))
+        self._agree(name, input_checksum, (description_bytes, total_bytes))
         self._link.broadcast(torch.cat(parts), owner)
         return result
 
     def _packed(self, value: Any, arguments: Sequence[Any]) -> list[Tensor]:
         """Return the bytes of a value's description, followed by those of its tensors."""
-        known, parts = {id(each): ["argument", index] for index, each in enumerate(arguments)}, list[Tensor]()
+        # Every stage has the arguments, so a reference stands for them, as for a tensor that occurs again.
+        known = {id(argument): ["argument", index] for index, argument in enumerate(arguments)}
+        parts: list[Tensor] = []
 
         def on_tensor(tensor: Tensor) -> list[Any]:
             known[id(tensor)] = ["again", len(parts)]
             parts.append(as_bytes(tensor))
-            return [
-                "tensor",
-                tape.dtype_name(tensor.dtype),
-                list(tensor.shape),
-                tensor.device.type != self._device.type,
-            ]
+            stays_on_host = tensor.device.type != self._device.type
+            return ["tensor", tape.dtype_name(tensor.dtype), list(tensor.shape), stays_on_host]
 
-        return [json_bytes(tape.describe(value, known, on_tensor, self._classes)), *parts]
+        description = tape.describe(value, known, on_tensor, self._classes)  # fills `parts`
+        return [json_bytes(description), *parts]
 
     def _unpacked(self, data: Tensor, described: int, arguments: Sequence[Any]) -> Any:
-        tensors, start = list[Tensor](), described
+        """Rebuild a value from the bytes of `_packed`, of which the first `described` are its description."""
+        tensors: list[Tensor] = []
+        offset = described
 
         def on_leaf(leaf: list[Any]) -> Any:
-            nonlocal start
-            if leaf[0] != "tensor":
-                return (arguments if leaf[0] == "argument" else tensors)[leaf[1]]
-            dtype, shape = getattr(torch, leaf[1]), leaf[2]
-            first, start = start, start + math.prod(shape) * dtype.itemsize
-            tensors.append(data[first:start].clone().view(dtype).view(shape).to("cpu" if leaf[3] else self._device))
+            nonlocal offset
+            kind = leaf[0]
+            if kind == "argument":
+                return arguments[leaf[1]]
+            if kind != "tensor":  # one that has occurred before
+                return tensors[leaf[1]]
+            _, dtype_name, shape, stays_on_host = leaf
+            dtype = getattr(torch, dtype_name)
+            start = offset
+            offset += math.prod(shape) * dtype.itemsize
+            tensor = data[start:offset].clone().view(dtype).view(shape)  # the clone is aligned for the dtype
+            device = "cpu" if stays_on_host else self._device
+            tensors.append(tensor.to(device))
             return tensors[-1]
 
         return tape.rebuild(json_value(data[:described]), on_leaf, self._classes)
@@ -232,10 +283,12 @@ class Lockstep(TorchFunctionMode):
 
 def checksum(tensors: Sequence[Tensor], *, limit: int | None = None) -> int:
     """Return a CRC of shapes and values; with a `limit`, only of the values of integer tensors up to that size."""
-    crc = zlib.crc32(repr([tuple(each.shape) for each in tensors]).encode())
+    shapes = [tuple(tensor.shape) for tensor in tensors]
+    crc = zlib.crc32(repr(shapes).encode())
     for tensor in tensors:
-        if limit is None or not (tensor.is_floating_point() or tensor.numel() > limit):
-            crc = zlib.crc32(as_bytes(tensor.clone(memory_format=torch.contiguous_format)).numpy().data, crc)
+        if limit is not None and (tensor.is_floating_point() or tensor.numel() > limit):
+            continue
+        crc = zlib.crc32(as_bytes(tensor.clone(memory_format=torch.contiguous_format)).numpy().data, crc)
     return crc
 
 
@@ -243,7 +296,9 @@ def _items(value: Any) -> list[tuple[Any, Any]]:
     """Return the contents of a container that a unit may fill, as layers that share their keys and values do."""
     if isinstance(value, MutableMapping):
         return list(value.items())
-    return list(enumerate(value)) if isinstance(value, list) else []
+    if isinstance(value, list):
+        return list(enumerate(value))
+    return []
 
 
 def _is_same(before: Sequence[tuple[Any, Any]], after: Sequence[tuple[Any, Any]]) -> bool:
@@ -252,26 +307,41 @@ def _is_same(before: Sequence[tuple[Any, Any]], after: Sequence[tuple[Any, Any]]
 
 def _set_items(container: Any, items: Sequence[tuple[Any, Any]]) -> None:
     container.clear()
-    container.extend(value for _, value in items) if isinstance(container, list) else container.update(items)
+    if isinstance(container, list):
+        container.extend(value for _, value in items)
+    else:
+        container.update(items)
 
 
 def _caches_in(arguments: Sequence[Any]) -> list[Any]:
     """Return transformers' caches among a unit's arguments; that of an encoder-decoder model consists of two."""
-    caches = [each for each in arguments if hasattr(type(each), "get_seq_length")]
-    inner = ("self_attention_cache", "cross_attention_cache")
-    return [part for each in caches for part in [vars(each)[key] for key in inner if key in vars(each)] or [each]]
+    caches = []
+    for argument in arguments:
+        if not hasattr(type(argument), "get_seq_length"):
+            continue
+        attributes = vars(argument)
+        parts = [attributes[key] for key in ("self_attention_cache", "cross_attention_cache") if key in attributes]
+        if parts:
+            caches.extend(parts)
+        else:
+            caches.append(argument)
+    return caches
 
 
 @contextmanager
 def _recording(unit: Unit, caches: Sequence[Any]) -> Iterator[tuple[list[Any], list[Any]]]:
     """Collect the calls of a unit's forward hooks, and its updates of the caches with shapes in place of tensors."""
-    hook_calls, updates = list[Any](), list[Any]()
+    hook_calls: list[Any] = []
+    updates: list[Any] = []
+
+    def describe_tensor(tensor: Tensor) -> list[Any]:
+        return ["like", tape.dtype_name(tensor.dtype), tensor.shape]
 
     def hook(part: int, module: nn.Module, args: Any, output: Any) -> None:
         hook_calls.append((part, args, output))
 
     def update(index: int, name: str, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        shapes = tape.describe((args, kwargs), {}, lambda each: ["like", tape.dtype_name(each.dtype), each.shape], {})
+        shapes = tape.describe((args, kwargs), {}, describe_tensor, {})
         updates.append((index, name, shapes))
         return method(*args, **kwargs)
 
@@ -280,9 +350,10 @@ def _recording(unit: Unit, caches: Sequence[Any]) -> Iterator[tuple[list[Any], l
             if part._forward_hooks:
                 stack.enter_context(part.register_forward_hook(partial(hook, index), prepend=True))
         for index, cache in enumerate(caches):
-            for name in (name for name in _CACHE_UPDATES if hasattr(cache, name) and name not in vars(cache)):
-                vars(cache)[name] = partial(update, index, name, getattr(cache, name))
-                stack.callback(vars(cache).pop, name)
+            for name in _CACHE_UPDATES:
+                if hasattr(cache, name) and name not in vars(cache):
+                    vars(cache)[name] = partial(update, index, name, getattr(cache, name))
+                    stack.callback(vars(cache).pop, name)
         yield hook_calls, updates
 
 
@@ -290,5 +361,6 @@ def _stand_in(cache: Any, device: torch.device, described: list[Any]) -> Tensor:
     """Return zeros for another stage's keys or values; one number per token, unless the cache's shapes are fixed."""
     _, dtype, shape = described
     if len(shape) == 4 and type(cache).__name__ == "DynamicCache":
-        shape = [shape[0], 1, shape[2], 1]
+        batch_size, _, num_tokens, _ = shape
+        shape = [batch_size, 1, num_tokens, 1]
     return torch.zeros(tuple(shape), dtype=getattr(torch, dtype), device=device)

@@ -20,7 +20,6 @@ import re
 import secrets
 import shutil
 from collections.abc import Mapping
-from itertools import count
 from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
@@ -73,17 +72,27 @@ def is_abandoned(name: str, writer: Writer) -> bool:
     match = _UNFINISHED.fullmatch(name)
     if match is None:
         return False
-    job, pipeline, generation = match[1], int(match[2] or 0), int(match[3] or 0)
-    newest = writer.generation if pipeline == writer.pipeline else writer.generations.get(pipeline, 0)
-    return job != writer.job or generation < newest
+    job = match[1]
+    pipeline = int(match[2] or 0)
+    generation = int(match[3] or 0)
+    if pipeline == writer.pipeline:
+        newest_generation = writer.generation
+    else:
+        newest_generation = writer.generations.get(pipeline, 0)
+    return job != writer.job or generation < newest_generation
 
 
 def sweep(directory: Path, writer: Writer) -> None:
     """Remove abandoned unfinished files, also from the per-replica directories."""
-    for folder in (directory, *directory.glob(replica_folder(Path(), "*").name)):
-        for left in folder.iterdir():
-            if is_abandoned(left.name, writer):
-                shutil.rmtree(left, ignore_errors=True) if left.is_dir() else left.unlink(missing_ok=True)
+    replica_pattern = replica_folder(Path(), "*").name
+    for folder in (directory, *directory.glob(replica_pattern)):
+        for path in folder.iterdir():
+            if not is_abandoned(path.name, writer):
+                continue
+            if path.is_dir():
+                shutil.rmtree(path, ignore_errors=True)
+            else:
+                path.unlink(missing_ok=True)
 
 
 def begin(directory: Path, step: int, writer: Writer) -> Path:
@@ -113,26 +122,33 @@ def find_latest(directory: str | Path) -> Path | None:
     directory = Path(directory)
     if (directory / VALUES_FILE).is_file():
         return directory
-    found = _read_pointer(directory)
-    if found is not None:
-        return found
+    latest = _read_pointer(directory)
+    if latest is not None:
+        return latest
     complete = checkpoints(directory)
     return complete[-1] if complete else None
 
 
 def checkpoints(directory: Path) -> list[Path]:
     """Return the complete checkpoints in a directory in the order of writing; those of format 1 by step."""
-    found = []
-    for path in directory.iterdir() if directory.is_dir() else ():
+    if not directory.is_dir():
+        return []
+    entries = []
+    for path in directory.iterdir():
         match = _NAME.fullmatch(path.name)
         if match and (path / VALUES_FILE).is_file():
-            found.append((head_of(path).number, int(match[1]), int(match[2] or 1), path))
-    return [path for *_, path in sorted(found)]
+            step = int(match[1])
+            copy = int(match[2] or 1)
+            entries.append((head_of(path).number, step, copy, path))
+    return [path for *_, path in sorted(entries)]
 
 
 def find_step(directory: Path, step: int) -> Path | None:
     """Return the checkpoint of this step that was written last, or None."""
-    return next((path for path in reversed(checkpoints(directory)) if head_of(path).step == step), None)
+    for path in reversed(checkpoints(directory)):
+        if head_of(path).step == step:
+            return path
+    return None
 
 
 def newest_first(directory: Path) -> list[Path]:
@@ -140,18 +156,32 @@ def newest_first(directory: Path) -> list[Path]:
 
     One whose manifest does not tell when it was written comes early if its step is later than those of the others.
     """
-    named = {path: int(match[1]) for path in directory.iterdir() if (match := _NAME.fullmatch(path.name))}
-    written = [path for path in reversed(checkpoints(directory)) if head_of(path).number]
-    others = sorted((path for path in named if path not in written and path.is_dir()), reverse=True)
-    later = [path for path in others if not written or named[path] >= named[written[0]]]
-    pointed = _read_pointer(directory)
-    return list(dict.fromkeys([*([] if pointed is None else [pointed]), *later, *written, *others]))
+    step_of = {}
+    for path in directory.iterdir():
+        match = _NAME.fullmatch(path.name)
+        if match:
+            step_of[path] = int(match[1])
+    numbered = [path for path in reversed(checkpoints(directory)) if head_of(path).number]
+    unnumbered = [path for path in step_of if path not in numbered and path.is_dir()]
+    unnumbered.sort(reverse=True)
+    possibly_newer = [path for path in unnumbered if not numbered or step_of[path] >= step_of[numbered[0]]]
+
+    candidates = [*possibly_newer, *numbered, *unnumbered]
+    latest = _read_pointer(directory)
+    if latest is not None:
+        candidates.insert(0, latest)
+    return list(dict.fromkeys(candidates))  # each one at its first position
 
 
 def set_aside(checkpoint: Path) -> Path:
     """Rename a damaged checkpoint, so that no run resumes or removes it; return its new path."""
-    names = (f"damaged-{checkpoint.name}" + f".{copy}" * (copy > 1) for copy in count(1))
-    return checkpoint.rename(next(path for path in map(checkpoint.with_name, names) if not path.exists()))
+    name = f"damaged-{checkpoint.name}"
+    target = checkpoint.with_name(name)
+    copy = 1
+    while target.exists():
+        copy += 1
+        target = checkpoint.with_name(f"{name}.{copy}")
+    return checkpoint.rename(target)
 
 
 def head_of(checkpoint: Path) -> ManifestHeader:
@@ -175,16 +205,23 @@ def replica_folder(directory: Path, pipeline: int | str) -> Path:
 
 def find_replica_checkpoint(checkpoint: Path, pipeline: int | str) -> Path | None:
     """Return the per-replica checkpoint that `pipeline` wrote at the same sync point as `checkpoint`, if any."""
-    shared = head_of(checkpoint)._replace(number=0)
-    candidates = checkpoints(replica_folder(checkpoint.parent, pipeline))
-    return next((path for path in candidates if head_of(path)._replace(number=0) == shared), None)
+    shared_header = head_of(checkpoint)._replace(number=0)  # every directory numbers its own checkpoints
+    for path in checkpoints(replica_folder(checkpoint.parent, pipeline)):
+        if head_of(path)._replace(number=0) == shared_header:
+            return path
+    return None
 
 
 def find_replica_checkpoints(checkpoint: Path) -> list[Path]:
     """Return the per-replica checkpoints that all pipelines wrote at the same sync point as `checkpoint`."""
-    directories = sorted(checkpoint.parent.glob(replica_folder(Path(), "*").name))
-    found = (find_replica_checkpoint(checkpoint, directory.name.partition("-")[2]) for directory in directories)
-    return [path for path in found if path is not None]
+    replica_pattern = replica_folder(Path(), "*").name
+    paths = []
+    for directory in sorted(checkpoint.parent.glob(replica_pattern)):
+        pipeline = directory.name.partition("-")[2]
+        path = find_replica_checkpoint(checkpoint, pipeline)
+        if path is not None:
+            paths.append(path)
+    return paths
 
 
 def unfinished_replica_checkpoints(directory: Path, step: int, writer: Writer) -> list[Path]:
@@ -204,7 +241,8 @@ def _unfinished_name(name: str, writer: Writer) -> str:
 
 def _rename_into_place(folder: Path, directory: Path, step: int) -> str:
     """Rename a checkpoint into place; a step that is written again after a resume gets a suffix."""
-    name, copy = f"step-{step:08d}", 1
+    name = f"step-{step:08d}"
+    copy = 1
     while True:
         try:
             if not (directory / name).exists():  # renaming would replace an empty directory
@@ -220,17 +258,22 @@ def _rename_into_place(folder: Path, directory: Path, step: int) -> str:
 def _read_pointer(directory: Path) -> Path | None:
     """Return the checkpoint that `latest` names, if it exists."""
     try:
-        pointed = directory / (directory / POINTER).read_text(encoding="utf-8").strip()
+        name = (directory / POINTER).read_text(encoding="utf-8").strip()
     except (OSError, UnicodeDecodeError):
         return None  # a missing or damaged pointer: the caller lists the directory
-    return pointed if _NAME.fullmatch(pointed.name) and (pointed / VALUES_FILE).is_file() else None
+    checkpoint = directory / name
+    if _NAME.fullmatch(checkpoint.name) and (checkpoint / VALUES_FILE).is_file():
+        return checkpoint
+    return None
 
 
 def _is_behind(directory: Path, step: int, writer: Writer) -> bool:
     """Return whether the job has published a later step, as when this writer was stalled in a checkpoint."""
-    pointed = _read_pointer(directory)
-    newest = None if pointed is None else head_of(pointed)
-    return newest is not None and newest.job == writer.job and newest.step > step
+    latest = _read_pointer(directory)
+    if latest is None:
+        return False
+    header = head_of(latest)
+    return header.job == writer.job and header.step > step
 
 
 def _write_pointer(directory: Path, name: str, writer: Writer) -> None:
@@ -239,8 +282,13 @@ def _write_pointer(directory: Path, name: str, writer: Writer) -> None:
 
 
 def _rotate(directory: Path, writer: Writer, *, keep: int, but: str) -> None:
+    """Remove the run's checkpoints, except the newest `keep`, the best, those that are spared, and that named `but`."""
     same_run = [path for path in checkpoints(directory) if run_of(path) == writer.run]
-    best = next(filter(None, (find_step(directory, step) for step in writer.best)), None)
+    best = None
+    for step in writer.best:
+        best = find_step(directory, step)
+        if best is not None:
+            break
     for old in same_run[:-keep]:
         if old.name != but and old != best and not _is_spared(old):
             unfinished = directory / _unfinished_name(old.name, writer)
@@ -250,8 +298,11 @@ def _rotate(directory: Path, writer: Writer, *, keep: int, but: str) -> None:
 
 def _is_spared(checkpoint: Path) -> bool:
     """Return whether a checkpoint is marked to be kept, or is the per-replica part of one that is."""
-    if not checkpoint.parent.match(replica_folder(Path(), "*").name):
+    is_per_replica = checkpoint.parent.match(replica_folder(Path(), "*").name)
+    if not is_per_replica:
         return (checkpoint / SPARED).exists()
-    own = head_of(checkpoint)._replace(number=0)
-    marks = checkpoint.parent.parent.glob(f"step-{own.step:08d}*/{SPARED}")
-    return (checkpoint / SPARED).exists() or any(head_of(mark.parent)._replace(number=0) == own for mark in marks)
+    header = head_of(checkpoint)._replace(number=0)
+    if (checkpoint / SPARED).exists():
+        return True
+    shared_marks = checkpoint.parent.parent.glob(f"step-{header.step:08d}*/{SPARED}")
+    return any(head_of(mark.parent)._replace(number=0) == header for mark in shared_marks)

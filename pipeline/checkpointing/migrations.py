@@ -123,9 +123,9 @@ def _unset_unused_local_steps(stored: StoredSettings) -> StoredSettings:
 
 def _unset_unused_overlap(stored: StoredSettings) -> StoredSettings:
     """Releases without `fragments` stored `overlap_steps` 1 by default; today that would overlap DiLoCo's rounds."""
-    return (
-        {**stored, "overlap_steps": None} if "fragments" not in stored and stored.get("overlap_steps") == 1 else stored
-    )
+    if "fragments" not in stored and stored.get("overlap_steps") == 1:
+        return {**stored, "overlap_steps": None}
+    return stored
 
 
 # Applied in order, before absent fields are filled in. Each one returns settings of other releases unchanged.

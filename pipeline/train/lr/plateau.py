@@ -30,9 +30,10 @@ class Plateau(NamedTuple):
 
     def after(self, loss: float, *, patience: int, factor: float) -> Plateau:
         """Return the state after one more validation."""
-        more = self._replace(seen=self.seen + 1, waited=0)
-        if isfinite(loss) and (self.best is None or loss < self.best - THRESHOLD * abs(self.best)):
-            return more._replace(best=loss)
+        next_state = self._replace(seen=self.seen + 1, waited=0)
+        is_better = self.best is None or loss < self.best - THRESHOLD * abs(self.best)
+        if isfinite(loss) and is_better:
+            return next_state._replace(best=loss)
         if self.waited < patience:
-            return more._replace(waited=self.waited + 1)
-        return more._replace(scale=self.scale * factor)
+            return next_state._replace(waited=self.waited + 1)
+        return next_state._replace(scale=self.scale * factor)
