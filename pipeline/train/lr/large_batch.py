@@ -38,7 +38,9 @@ def multiplier(strategy: str, scale: int, *, seen: int, warmup: int) -> float:
     >>> multiplier("linear", 8, seen=25, warmup=100)
     2.75
     """
-    return 1 + (scale - 1) * GROWTH[strategy](seen / warmup) if seen < warmup else float(scale)
+    if seen >= warmup:
+        return float(scale)
+    return 1 + (scale - 1) * GROWTH[strategy](seen / warmup)
 
 
 def multipliers(settings: LearningRateConfig, *, batches_per_epoch: int) -> Callable[[int], float]:
@@ -49,16 +51,22 @@ def multipliers(settings: LearningRateConfig, *, batches_per_epoch: int) -> Call
     step_schedule = StepSchedule(
         batches_per_epoch=batches_per_epoch, epochs=settings.epochs, accumulate=settings.accumulate
     )
-    seen = step_schedule.batch_after
-    warmup = seen(settings.warmup_updates(step_schedule.updates_per_epoch))
-    return lambda update: multiplier(strategy, seen(update + 1) - seen(update), seen=seen(update + 1), warmup=warmup)
+    warmup_updates = settings.warmup_updates(step_schedule.updates_per_epoch)
+    warmup_batches = step_schedule.batch_after(warmup_updates)
+
+    def multiplier_at(update: int) -> float:
+        batches_seen = step_schedule.batch_after(update + 1)
+        batches_in_update = batches_seen - step_schedule.batch_after(update)
+        return multiplier(strategy, batches_in_update, seen=batches_seen, warmup=warmup_batches)
+
+    return multiplier_at
 
 
 def batches_per_update(settings: OptimizerConfig, *, pipelines: int) -> int:
     """Return the batches per pipeline and update: enough for --macrobatch-size samples in all, else --accumulate."""
     if not settings.macrobatch_size:
         return settings.accumulate
-    return -(-settings.macrobatch_size // settings.global_batch_size(pipelines))
+    return math.ceil(settings.macrobatch_size / settings.global_batch_size(pipelines))
 
 
 def with_macrobatch(settings: Settings, *, pipelines: int) -> Settings:
@@ -77,8 +85,9 @@ def with_macrobatch(settings: Settings, *, pipelines: int) -> Settings:
 def describe_large_batch(settings: LearningRateConfig, step_schedule: StepSchedule) -> str:
     """Describe lbsgd's accumulation and warm-up, for the line at the start of a run."""
     scale = min(settings.accumulate, step_schedule.batches_per_epoch)
-    updates, strategy = settings.warmup_updates(step_schedule.updates_per_epoch), settings.warmup_strategy
-    warmup_text = (
-        f"{strategy} warm-up over {updates} updates" if strategy in GROWTH else "a rate for every layer (lars)"
-    )
+    updates = settings.warmup_updates(step_schedule.updates_per_epoch)
+    if settings.warmup_strategy in GROWTH:
+        warmup_text = f"{settings.warmup_strategy} warm-up over {updates} updates"
+    else:
+        warmup_text = "a rate for every layer (lars)"
     return f"lbsgd: {scale} batch(es) an update, {warmup_text}"

@@ -39,8 +39,10 @@ class LRScheduler:
         first_group: float = 1.0,
     ) -> None:
         self._first_group = first_group
-        self._settings, self._step_schedule = plan.settings, plan.step_schedule
-        self._means, self._add_up = task.criterion.means, add_up
+        self._settings = plan.settings
+        self._step_schedule = plan.step_schedule
+        self._means = task.criterion.means
+        self._add_up = add_up
         steps = plan.step_schedule.total_updates - plan.step_schedule.shift
         self._schedule = make_learning_rate(
             with_scaled_lr(plan.settings, pipelines=pipelines),
@@ -66,25 +68,26 @@ class LRScheduler:
         """Pass in this rank's validation sums; a collective. Return a message if the learning rate falls, else ""."""
         if not self.stateful or not self._counts_for_plateau(batches):
             return ""
-        before, total = agreed(self._add_up({**sums, STATE_PREFIX + json.dumps(self._state.plateau): 1.0}))
+        state_key = STATE_PREFIX + json.dumps(self._state.plateau)
+        previous, total = agreed(self._add_up({**sums, state_key: 1.0}))
         if not total:  # this rank is fenced, and will copy another replica's state
             return ""
         patience = PATIENCE if self._settings.lr_patience is None else self._settings.lr_patience
         factor = self._settings.lr_factor or STEP_FACTOR
-        self._state.plateau = before.after(self._means(total)["loss"], patience=patience, factor=factor)
-        if self._state.plateau.scale == before.scale:
+        loss = self._means(total)["loss"]
+        self._state.plateau = previous.after(loss, patience=patience, factor=factor)
+        if self._state.plateau.scale == previous.scale:
             return ""
         lr = self.logged(self._step_schedule.updates_after(batches))
-        return f"no better loss in {before.waited + 1} validation(s): the learning rate falls to {lr:g}"
+        return f"no better loss in {previous.waited + 1} validation(s): the learning rate falls to {lr:g}"
 
     def _counts_for_plateau(self, batches: int) -> bool:
         """Return whether a validation counts: not in the warm-up, nor one that a longer run would not have made."""
         step_schedule = self._step_schedule
         warmup = self._settings.warmup_updates(step_schedule.updates_per_epoch)
-        return (
-            step_schedule.validation_due(batches)
-            and step_schedule.updates_after(batches) - step_schedule.shift >= warmup
-        )
+        if not step_schedule.validation_due(batches):
+            return False
+        return step_schedule.updates_after(batches) - step_schedule.shift >= warmup
 
 
 def agreed(added: dict[str, float]) -> tuple[Plateau, dict[str, float]]:
@@ -93,8 +96,7 @@ def agreed(added: dict[str, float]) -> tuple[Plateau, dict[str, float]]:
     >>> agreed({"plateau [9, 1.0, 2, 0.5]": 1, "plateau [10, 0.1, 0, 0.5]": 3, "loss": 7.0})
     (Plateau(seen=10, scale=0.1, waited=0, best=0.5), {'loss': 7.0})
     """
-    plateaus = [
-        Plateau(*json.loads(name.removeprefix(STATE_PREFIX))) for name in sorted(added) if name.startswith(STATE_PREFIX)
-    ]
+    state_keys = sorted(name for name in added if name.startswith(STATE_PREFIX))  # so that all ranks break ties alike
+    plateaus = [Plateau(*json.loads(key.removeprefix(STATE_PREFIX))) for key in state_keys]
     sums = {name: value for name, value in added.items() if not name.startswith(STATE_PREFIX)}
     return max(plateaus, key=lambda plateau: plateau.seen), sums

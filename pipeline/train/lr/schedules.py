@@ -33,7 +33,8 @@ from pipeline.train.lr.large_batch import multipliers
 
 LearningRate = Callable[[int], float]  # the number of an update, from 0 -> its learning rate
 
-PHOTOS_DECAY, REFERENCE_DECAY = (0.2, 30), (0.1, 60)  # factor, epochs between decays
+PHOTOS_DECAY = (0.2, 30)  # factor, epochs between decays
+REFERENCE_DECAY = (0.1, 60)
 STEP_FACTOR = 0.1
 POLY_POWER = 2.0
 
@@ -73,7 +74,8 @@ def muon_matrices(settings: OptimizerConfig, model: LayeredModel) -> frozenset[s
     """
     if settings.optimizer != "muon":
         return frozenset()
-    with nullcontext() if GENERATOR_LOCK.held_by_this_thread() else GENERATOR_LOCK:  # building blocks draws numbers
+    lock = nullcontext() if GENERATOR_LOCK.held_by_this_thread() else GENERATOR_LOCK
+    with lock:  # building blocks draws random numbers
         names = hidden_matrices(model)
     if not names:
         raise UserError(
@@ -95,9 +97,8 @@ def with_scaled_lr(settings: Settings, *, pipelines: int) -> Settings:
     replicas that each trained K batches (Goyal et al. 2017, section 2.1). Unequal batches count as fractions of the
     largest.
     """
-    factor = SCALES[settings.scale_lr](
-        settings.accumulate * settings.global_batch_size(pipelines) / settings.nominal_batch_size
-    )
+    batches_per_round = settings.accumulate * settings.global_batch_size(pipelines) / settings.nominal_batch_size
+    factor = SCALES[settings.scale_lr](batches_per_round)
     return dataclasses.replace(settings, learning_rate=settings.learning_rate * factor)
 
 
@@ -127,7 +128,8 @@ def make_learning_rate(
     lr = settings.learning_rate
     warmup = settings.warmup_updates(updates_per_epoch)
     total = settings.epochs * updates_per_epoch if length is None else length
-    milestones = [epoch * updates_per_epoch for epoch in settings.lr_milestones or default_milestones(settings.epochs)]
+    milestone_epochs = settings.lr_milestones or default_milestones(settings.epochs)
+    milestones = [epoch * updates_per_epoch for epoch in milestone_epochs]
     if length is not None and not settings.lr_milestones:
         milestones = list(default_milestones(length))
     factor = STEP_FACTOR if settings.lr_factor is None else settings.lr_factor
@@ -143,20 +145,36 @@ def make_learning_rate(
     }
     schedule = schedules[settings.lr_schedule]()
     if settings.optimizer != "lbsgd":
+        # These options come from transformers' Trainer, whose warm-up has not risen yet at update 0.
         as_trainer = settings.lr_schedule == "linear" or settings.warmup_ratio is not None
-        return warm_up(lr, updates=warmup, start=settings.warmup_from, then=schedule, first=0 if as_trainer else 1)
-    growth = multipliers(settings, batches_per_epoch=batches_per_epoch or updates_per_epoch * settings.accumulate)
+        first = 0 if as_trainer else 1
+        return warm_up(lr, updates=warmup, start=settings.warmup_from, then=schedule, first=first)
+    if not batches_per_epoch:
+        batches_per_epoch = updates_per_epoch * settings.accumulate
+    growth = multipliers(settings, batches_per_epoch=batches_per_epoch)
     return lambda update: schedule(update) * growth(update)
 
 
 def default_milestones(length: int) -> tuple[int, ...]:
     """Return where the "step" schedule decays by default: after a half and three quarters of the epochs or updates."""
-    return tuple(sorted({max(1, length // 2), max(1, 3 * length // 4)}))
+    half = max(1, length // 2)
+    three_quarters = max(1, 3 * length // 4)
+    return tuple(sorted({half, three_quarters}))
 
 
 def warm_up(lr: float, *, updates: int, then: LearningRate, start: float = 0.0, first: int = 1) -> LearningRate:
-    """Rise from `start` to `lr` in `updates` equal parts, of which update 0 has `first`; after that follow `then`."""
-    return lambda update: start + (lr - start) * (update + first) / updates if update < updates else then(update)
+    """Rise linearly from `start` to `lr` over `updates` updates, and after that follow `then`.
+
+    Args:
+        first: by how many of the `updates` equal increments the rate has already risen at update 0.
+    """
+
+    def schedule(update: int) -> float:
+        if update < updates:
+            return start + (lr - start) * (update + first) / updates
+        return then(update)
+
+    return schedule
 
 
 def constant(lr: float) -> LearningRate:
@@ -189,7 +207,12 @@ def decay_by_epoch(lr: float, *, factor: float, every: int, updates_per_epoch: i
 
     It is set at the end of an epoch, so the first decay acts from epoch `every` + 1 (31 or 61) on.
     """
-    return lambda update: lr * factor ** (max(0, update // updates_per_epoch - 1) // every)
+
+    def schedule(update: int) -> float:
+        last_finished_epoch = max(0, update // updates_per_epoch - 1)
+        return lr * factor ** (last_finished_epoch // every)
+
+    return schedule
 
 
 def _sdpipe_schedule(settings: OptimizerConfig, updates_per_epoch: int, *, imagenet_style: bool) -> LearningRate:
@@ -200,4 +223,5 @@ def _sdpipe_schedule(settings: OptimizerConfig, updates_per_epoch: int, *, image
 
 
 def _progress(update: int, start: int, end: int) -> float:
-    return min(1.0, max(0.0, (update - start) / max(1, end - start)))
+    fraction = (update - start) / max(1, end - start)
+    return min(1.0, max(0.0, fraction))

@@ -65,7 +65,9 @@ class UserLRScheduler(ValuesOnly):
         UserError: the scheduler needs a validation loss that the run does not have.
     """
 
-    name, shared, kinds = "scheduler", True, frozenset({"scheduler"})
+    name = "scheduler"
+    shared = True
+    kinds = frozenset({"scheduler"})
 
     def __init__(
         self,
@@ -76,19 +78,30 @@ class UserLRScheduler(ValuesOnly):
         add_up: Callable[[dict[str, float]], dict[str, float]],
         guard: AbstractContextManager[Any],
     ) -> None:
-        self._optimizer, self._scheduler = bound.optimizer, bound.scheduler
-        self._step_schedule, self._means, self._add_up = plan.step_schedule, task.criterion.means, add_up
+        self._optimizer = bound.optimizer
+        self._scheduler = bound.scheduler
+        self._step_schedule = plan.step_schedule
+        self._means = task.criterion.means
+        self._add_up = add_up
         self._guard = guard
         self._update = 0  # the update that the groups' rates are for
-        self._steps, self._progress = 0, Pace()  # of the scheduler
+        self._steps = 0  # that the scheduler has made
+        self._progress = Pace()
         self._rates: dict[int, float] = {}
-        schedule, stored = plan.step_schedule, {} if plan.resume is None else plan.resume.settings
+        schedule = plan.step_schedule
+        stored = {} if plan.resume is None else plan.resume.settings
         self._length = [schedule.updates_per_epoch, schedule.epochs, schedule.max_updates]
         self._stored_length = [stored.get("epochs"), stored.get("max_steps")]  # for checkpoints that record no other
-        self._is_endless, self._has_reported = task.train.size == ENDLESS, False
-        self._is_new = all(getattr(each, "last_epoch", 0) <= 0 for each in _nested(self._scheduler))
-        groups = [{key: each[key] for key in SCHEDULED_OPTIONS if key in each} for each in self._optimizer.param_groups]
-        self._as_built = encode(self._scheduler), encode(groups)
+        self._is_endless = task.train.size == ENDLESS
+        self._has_reported = False
+        self._is_new = all(getattr(part, "last_epoch", 0) <= 0 for part in _nested(self._scheduler))
+
+        # Loading a checkpoint overwrites the script's schedule, which a resume with a new length may need again.
+        group_options = []
+        for group in self._optimizer.param_groups:
+            group_options.append({key: group[key] for key in SCHEDULED_OPTIONS if key in group})
+        self._as_built = (encode(self._scheduler), encode(group_options))
+
         self.stateful: list[Stateful] = [] if self._scheduler is None else [self]
         if isinstance(self._scheduler, ReduceLROnPlateau) and not plan.step_schedule.validate_every:
             raise UserError("ReduceLROnPlateau follows the validation loss, and this run has none; give val=")
@@ -113,7 +126,8 @@ class UserLRScheduler(ValuesOnly):
         if scheduler is None or isinstance(scheduler, ReduceLROnPlateau):
             return
         if isinstance(scheduler, OneCycleLR):
-            needed = scheduler.last_epoch + self._progress.steps_before(self._step_schedule.total_updates) - self._steps
+            remaining_steps = self._progress.steps_before(self._step_schedule.total_updates) - self._steps
+            needed = scheduler.last_epoch + remaining_steps
             if needed > scheduler.total_steps:
                 raise UserError(
                     f"OneCycleLR has total_steps={scheduler.total_steps}, but this run takes it to step {needed}; "
@@ -132,29 +146,35 @@ class UserLRScheduler(ValuesOnly):
         scheduler = self._scheduler
         if not isinstance(scheduler, ReduceLROnPlateau) or not self._step_schedule.validation_due(batches):
             return ""
-        own = [*(getattr(scheduler, field) for field in PLATEAU_FIELDS), self._group_rates()]
-        added = self._add_up({**sums, STATE_PREFIX + json.dumps(own): 1.0})
+        local_fields = [getattr(scheduler, field) for field in PLATEAU_FIELDS]
+        state_key = STATE_PREFIX + json.dumps([*local_fields, self._group_rates()])
+        added = self._add_up({**sums, state_key: 1.0})
         total = {name: value for name, value in added.items() if not name.startswith(STATE_PREFIX)}
         if not total:  # this rank is fenced, and will copy another replica's state
             return ""
         # A pipeline that has missed a validation continues from the state of one that has not.
-        *fields, before = max(json.loads(name.removeprefix(STATE_PREFIX)) for name in added.keys() - total.keys())
+        states = [json.loads(key.removeprefix(STATE_PREFIX)) for key in added.keys() - total.keys()]
+        *fields, rates_before = max(states)  # the first field counts the validations
         with self._guard:
             vars(scheduler).update(zip(PLATEAU_FIELDS, fields, strict=True))
-            if before != self._group_rates():
-                for group, rate in zip(self._optimizer.param_groups, before, strict=True):
+            if rates_before != self._group_rates():
+                for group, rate in zip(self._optimizer.param_groups, rates_before, strict=True):
                     set_rate(group, rate)
             scheduler.step(self._means(total)["loss"])
-        after = self._group_rates()
-        return "" if after == before else f"no better validation loss: the learning rate falls to {after[0]:g}"
+        rates_after = self._group_rates()
+        if rates_after == rates_before:
+            return ""
+        return f"no better validation loss: the learning rate falls to {rates_after[0]:g}"
 
     def _group_rates(self) -> list[float]:
-        return [float(group.get("lr") or 0.0) for group in self._optimizer.param_groups]  # None: it finds its own
+        # The rate is None in an optimiser that chooses its own.
+        return [float(group.get("lr") or 0.0) for group in self._optimizer.param_groups]
 
     def _remember(self, update: int) -> None:
         self._rates[update] = self._group_rates()[0]
         if len(self._rates) > REMEMBERED_RATES:
-            del self._rates[next(iter(self._rates))]
+            oldest_update = next(iter(self._rates))
+            del self._rates[oldest_update]
 
     @cached_property
     def _functions(self) -> int | None:
@@ -163,49 +183,66 @@ class UserLRScheduler(ValuesOnly):
     def values(self) -> dict[str, Any]:
         if self._scheduler is None:
             return {}
-        progress = {"update": self._update, "steps": self._steps, "pace": list(self._progress)}
-        return {**progress, "length": self._length, "functions": self._functions, "state": encode(self._scheduler)}
+        return {
+            "update": self._update,
+            "steps": self._steps,
+            "pace": list(self._progress),
+            "length": self._length,
+            "functions": self._functions,
+            "state": encode(self._scheduler),
+        }
 
     def load(self, tensors: Mapping[str, Any], values: Mapping[str, Any]) -> None:
         if not values:
             return
-        self._update, self._steps = values["update"], values.get("steps", values["update"])
+        self._update = values["update"]
+        self._steps = values.get("steps", values["update"])
         self._progress = Pace(*values.get("pace", ()))
         decode(values["state"], like=self._scheduler)
         schedule = self._step_schedule
-        estimated = round(schedule.updates_per_epoch * Fraction(schedule.made, max(1, schedule.made - schedule.shift)))
-        length = list(values.get("length", [estimated, *self._stored_length]))
-        trains = schedule.start < schedule.total_batches
-        if trains and length != self._length and not isinstance(self._scheduler, ReduceLROnPlateau):
-            self._follow_new_length(values, updates_per_epoch=length[0])
+        # Older checkpoints record no length. Their updates per epoch follow from the updates that they have made.
+        old_updates_per_new = Fraction(schedule.made, max(1, schedule.made - schedule.shift))
+        estimated_per_epoch = round(schedule.updates_per_epoch * old_updates_per_new)
+        stored_length = list(values.get("length", [estimated_per_epoch, *self._stored_length]))
+        has_batches_left = schedule.start < schedule.total_batches
+        if has_batches_left and stored_length != self._length and not isinstance(self._scheduler, ReduceLROnPlateau):
+            self._follow_new_length(values, updates_per_epoch=stored_length[0])
 
     def _follow_new_length(self, values: Mapping[str, Any], *, updates_per_epoch: int) -> None:
         """Bring the scheduler to the job's position in the data, in a run that had `updates_per_epoch` so far."""
-        schedule, (state, groups) = self._step_schedule, self._as_built
-        by_updates = schedule.total_updates == schedule.max_updates  # its size may be that of max_steps
-        functions = values.get("functions", self._functions if by_updates else None)
-        resized = self._is_new and (not same_schedule(values["state"], state) or functions != self._functions)
+        schedule = self._step_schedule
+        built_state, built_groups = self._as_built
+        ends_at_max_steps = schedule.total_updates == schedule.max_updates  # the scheduler may be sized for that
+        epoch_has_changed = updates_per_epoch != schedule.updates_per_epoch
+        assumed_functions = self._functions if ends_at_max_steps else None  # for checkpoints that record none
+        stored_functions = values.get("functions", assumed_functions)
+        resized = False
+        if self._is_new:
+            resized = not same_schedule(values["state"], built_state) or stored_functions != self._functions
         if resized:
-            decode(state, like=self._scheduler)
-            for group, options in zip(self._optimizer.param_groups, decode(groups), strict=True):
+            decode(built_state, like=self._scheduler)
+            for group, options in zip(self._optimizer.param_groups, decode(built_groups), strict=True):
                 group.update(options)
             vars(self._optimizer)["_opt_called"] = True  # else torch warns of a step before the optimiser's
-            self._steps, self._progress = 0, Pace(0 if self._is_endless else schedule.shift)
-        elif updates_per_epoch != schedule.updates_per_epoch and not by_updates:
-            ratio = Fraction(
-                self._progress.steps * updates_per_epoch, self._progress.updates * schedule.updates_per_epoch
-            )
+            self._steps = 0
+            first_update = 0 if self._is_endless else schedule.shift
+            self._progress = Pace(first_update)
+        elif epoch_has_changed and not ends_at_max_steps:
+            steps_per_epoch = Fraction(self._progress.steps * updates_per_epoch, self._progress.updates)
+            ratio = steps_per_epoch / schedule.updates_per_epoch
             self._progress = Pace(schedule.shift, ratio.numerator, ratio.denominator)
         self.advance(self._update)
         if not self._has_reported:  # a replica's own checkpoint is loaded after the shared one
             self._has_reported = True
-            self._report(resized=resized, unsure=by_updates and updates_per_epoch != schedule.updates_per_epoch)
+            self._report(resized=resized, unsure=ends_at_max_steps and epoch_has_changed)
 
     def _report(self, *, resized: bool, unsure: bool) -> None:
-        scheduler, last = self._scheduler, self._progress.steps_before(self._step_schedule.total_updates)
-        which = f"the {'script' if resized else 'checkpoint'}'s {type(scheduler).__name__}"
-        course = f"{which} continues at its step {self._steps}, and this run takes it to step {last}"
-        if isinstance(scheduler, CosineAnnealingLR) and last > scheduler.T_max + 1:
+        scheduler = self._scheduler
+        last_step = self._progress.steps_before(self._step_schedule.total_updates)
+        origin = "script" if resized else "checkpoint"
+        subject = f"the {origin}'s {type(scheduler).__name__}"
+        course = f"{subject} continues at its step {self._steps}, and this run takes it to step {last_step}"
+        if isinstance(scheduler, CosineAnnealingLR) and last_step > scheduler.T_max + 1:
             logger.warning(
                 f"warning: {course}; after T_max={scheduler.T_max} the scheduler raises the rate again; size it for "
                 "epochs x ceil(samples / global batch) steps"
@@ -232,20 +269,24 @@ def is_torch_scheduler(scheduler: Any) -> bool:
 def describe_schedule(scheduler: Any) -> str:
     """Return the classes of a scheduler and a checksum of its arguments, which are known only for torch's own."""
     parts = _nested(scheduler)
-    arguments = [
-        encode({name: value for name, value in each.state_dict().items() if name not in ("_schedulers", "lr_lambdas")})
-        for each in parts
-        if is_torch_scheduler(each)
-    ]
+    ignored = ("_schedulers", "lr_lambdas")  # covered by `parts` and by the checksum of the functions
+    arguments = []
+    for part in parts:
+        if is_torch_scheduler(part):
+            state = {name: value for name, value in part.state_dict().items() if name not in ignored}
+            arguments.append(encode(state))
     text = json.dumps([_without_progress(arguments), _checksum_of_functions(scheduler)], sort_keys=True)
-    return f"{', '.join(type(each).__name__ for each in parts)} (checksum {zlib.crc32(text.encode()):08x})"
+    class_names = ", ".join(type(part).__name__ for part in parts)
+    return f"{class_names} (checksum {zlib.crc32(text.encode()):08x})"
 
 
 def _checksum_of_functions(scheduler: Any) -> int | None:
     """Return a checksum of the values of a `LambdaLR`'s functions, which its state does not hold; None without any."""
-    functions = [function for each in _nested(scheduler) for function in getattr(each, "lr_lambdas", ())]
+    functions = [function for part in _nested(scheduler) for function in getattr(part, "lr_lambdas", ())]
+    if not functions:
+        return None
     values = [_probe(function, step) for function in functions for step in PROBED_STEPS]
-    return zlib.crc32(" ".join(values).encode()) if functions else None
+    return zlib.crc32(" ".join(values).encode())
 
 
 def _without_progress(encoded: Any) -> Any:
@@ -254,12 +295,15 @@ def _without_progress(encoded: Any) -> Any:
     if len(encoded) == 2 and encoded[0] == "dict":
         ignored = (*PROGRESS_FIELDS, *RATE_FIELDS)
         return {str(key): _without_progress(value) for key, value in encoded[1] if key not in ignored}
-    return [_without_progress(each) for each in encoded]
+    return [_without_progress(item) for item in encoded]
 
 
 def _nested(scheduler: Any) -> list[Any]:
     """Return a scheduler and all that it wraps."""
-    return [scheduler, *(each for part in getattr(scheduler, "_schedulers", ()) for each in _nested(part))]
+    schedulers = [scheduler]
+    for wrapped in getattr(scheduler, "_schedulers", ()):
+        schedulers += _nested(wrapped)
+    return schedulers
 
 
 def _probe(function: Callable[[int], float], step: int) -> str:
