@@ -100,11 +100,11 @@ class LoadReport(NamedTuple):
         >>> str(LoadReport(("weights",), ("loss scale",), ()))
         'with weights; left out: loss scale'
         """
-        rest = {"left out": self.left_out, "reinitialised": self.reinitialised}
-        parts = [
-            f"with {', '.join(self.taken)}",
-            *(f"{what}: {', '.join(names)}" for what, names in rest.items() if names),
-        ]
+        parts = [f"with {', '.join(self.taken)}"]
+        if self.left_out:
+            parts.append(f"left out: {', '.join(self.left_out)}")
+        if self.reinitialised:
+            parts.append(f"reinitialised: {', '.join(self.reinitialised)}")
         return "; ".join(parts)
 
 
@@ -118,15 +118,21 @@ class States:
         return {name: tensor for member in self.members for name, tensor in member.tensors().items()}
 
     def values(self) -> dict[str, dict[str, Any]]:
-        found = ((member.name, member.values()) for member in self.members)
-        return {name: values for name, values in found if values}
+        by_member = {}
+        for member in self.members:
+            values = member.values()
+            if values:
+                by_member[member.name] = values
+        return by_member
 
     def load_targets(self, shapes: Shapes, dtypes: Mapping[str, torch.dtype]) -> dict[str, Tensor]:
-        return {
-            name: torch.empty(shapes[name], dtype=dtypes[name], device="cpu") if target.is_meta else target
-            for member in self.members
-            for name, target in member.load_targets(shapes).items()
-        }
+        targets = {}
+        for member in self.members:
+            for name, target in member.load_targets(shapes).items():
+                if target.is_meta:  # it stands for a new tensor
+                    target = torch.empty(shapes[name], dtype=dtypes[name], device="cpu")
+                targets[name] = target
+        return targets
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Mapping[str, Any]]) -> None:
         """Pass each member its part of the filled `load_targets` and of the values."""
@@ -142,7 +148,8 @@ class States:
             ValueError: the state is of another stage or model.
         """
         shapes = {name: tensor.shape for name, tensor in tensors.items()}
-        targets = self.load_targets(shapes, {name: tensor.dtype for name, tensor in tensors.items()})
+        dtypes = {name: tensor.dtype for name, tensor in tensors.items()}
+        targets = self.load_targets(shapes, dtypes)
         missing = sorted(targets.keys() - tensors.keys())
         if missing:
             raise ValueError(f"the state of another stage was given: it has no {missing[0]}")
@@ -152,20 +159,28 @@ class States:
 
     def load_report(self, names: Iterable[str], values: Iterable[str]) -> LoadReport:
         """Report what would become of a stored state, given the names of its tensors and the keys of its values."""
-        kinds, wanted = {kind_of(name) for name in names}, {kind for member in self.members for kind in member.kinds}
-        taken = {kind for kind in kinds if self._accepts(kind)} | (wanted & set(values))
-        unknown = set(values) - {member.name for member in self.members}
-        return LoadReport(*(_describe(part) for part in (taken, (kinds | unknown) - taken, wanted - taken)))
+        stored_kinds = {kind_of(name) for name in names}
+        wanted_kinds = {kind for member in self.members for kind in member.kinds}
+        taken = {kind for kind in stored_kinds if self._accepts(kind)}
+        taken |= wanted_kinds & set(values)
+        unknown_values = set(values) - {member.name for member in self.members}
+        left_out = (stored_kinds | unknown_values) - taken
+        reinitialised = wanted_kinds - taken
+        return LoadReport(_describe(taken), _describe(left_out), _describe(reinitialised))
 
     def _accepts(self, kind: str) -> bool:
         return any(member.accepts(kind) for member in self.members)
 
 
 def _describe(kinds: Iterable[str]) -> tuple[str, ...]:
-    found = ((kind.partition("."), kind) for kind in sorted(kinds))
-    return tuple(
-        f"{FAMILIES.get(family, family)} {key}" if key else FAMILIES.get(kind, kind) for (family, _, key), kind in found
-    )
+    descriptions = []
+    for kind in sorted(kinds):
+        family, _, key = kind.partition(".")
+        if key:
+            descriptions.append(f"{FAMILIES.get(family, family)} {key}")
+        else:
+            descriptions.append(FAMILIES.get(kind, kind))
+    return tuple(descriptions)
 
 
 def kind_of(name: str) -> str:
@@ -174,16 +189,20 @@ def kind_of(name: str) -> str:
     >>> kind_of("model.conv1.weight"), kind_of("optim.conv1.weight.exp_avg"), kind_of("sync.conv1.weight.sums-2")
     ('model', 'optim.exp_avg', 'sync.sums')
     """
+    if name.startswith(("model.", UNSET, BASE)):
+        return "model"
     family = name.partition(".")[0]
-    return (
-        "model" if name.startswith(("model.", UNSET, BASE)) else f"{family}.{name.rpartition('.')[2].partition('-')[0]}"
-    )
+    numbered_key = name.rpartition(".")[2]
+    key = numbered_key.partition("-")[0]
+    return f"{family}.{key}"
 
 
 class WeightsState:
     """Parameters, frozen ones too, persistent buffers and extra state, under the unsplit model's names."""
 
-    name, shared, kinds = "weights", True, frozenset({"model"})
+    name = "weights"
+    shared = True
+    kinds = frozenset({"model"})
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
@@ -195,9 +214,9 @@ class WeightsState:
         return state | {_unset(name): torch.zeros(1, device="cpu") for name in unset}
 
     def _changeable(self) -> dict[str, Home]:
-        return {
-            name: home for name, home in self._stage.homes().items() if home.is_persistent and not home.is_statistic
-        }
+        """Return the buffers and the extra state whose stored shape may differ from the live one."""
+        homes = self._stage.homes()
+        return {name: home for name, home in homes.items() if home.is_persistent and not home.is_statistic}
 
     def values(self) -> dict[str, Any]:
         return {}
@@ -213,36 +232,50 @@ class WeightsState:
         """
         self._stage.make_writable()
         self._stage.follow_shapes(shapes)
-        left_out = {f"model.{name.removeprefix(BASE)}" for name in shapes if name.startswith(BASE)} - shapes.keys()
+
+        # Frozen weights that are stored only by reference count as offered.
+        referenced = {f"model.{name.removeprefix(BASE)}" for name in shapes if name.startswith(BASE)}
+        left_out = referenced - shapes.keys()
         shapes = {**shapes, **dict.fromkeys(left_out, torch.Size())}
         borrowed = {name: tensor for name, tensor in self._stage.borrowed_state().items() if name in shapes}
         targets = {name: tensor.data for name, tensor in (self._stage.model_state() | borrowed).items()}
-        names = [(f"model.{name}", id(parameter)) for name, _, parameter in parameter_refs(self._stage.modules)]
-        offered = {key for name, key in names if name in shapes and name in targets}
-        for name in (name for name, key in names if key in offered and name not in shapes):
-            targets.pop(name, None)  # a tied parameter that is stored under another of its names
-        for name, home in self._changeable().items():
-            stored = next((each for each in (name, _unset(name)) if each in shapes), None)
-            if stored == name and not home.takes_any_shape and name in targets and shapes[name] != targets[name].shape:
-                logger.warning(f"the buffer {name} takes its stored shape, {tuple(shapes[name])}")
-            if stored is not None or home.is_extra:  # without stored extra state, the module keeps its own
+
+        # A tied parameter need be stored under only one of its names.
+        parameter_ids = [(f"model.{name}", id(parameter)) for name, _, parameter in parameter_refs(self._stage.modules)]
+        offered_ids = {parameter_id for name, parameter_id in parameter_ids if name in shapes and name in targets}
+        for name, parameter_id in parameter_ids:
+            if parameter_id in offered_ids and name not in shapes:
                 targets.pop(name, None)
-            if stored is not None:
-                targets[stored] = torch.empty(0, device="meta")
+
+        for name, home in self._changeable().items():
+            if name in shapes:
+                if not home.takes_any_shape and name in targets and shapes[name] != targets[name].shape:
+                    logger.warning(f"the buffer {name} takes its stored shape, {tuple(shapes[name])}")
+                targets.pop(name, None)
+                targets[name] = torch.empty(0, device="meta")
+            elif _unset(name) in shapes:
+                targets.pop(name, None)
+                targets[_unset(name)] = torch.empty(0, device="meta")
+            elif home.is_extra:  # without stored extra state, the module keeps its own
+                targets.pop(name, None)
+
         for weight in base_weights.quantised_weights(self._stage):  # whose scales are replaced, not filled
             scales = scale_names(f"model.{weight}", shapes).values()
             targets |= dict.fromkeys(scales, torch.empty(0, device="meta"))
+
+        # Of a weight that was left out, the record of its origin is loaded in place of its values and scales.
         for name in left_out & targets.keys():
-            for each in (name, *scale_names(name, targets).values()):
-                del targets[each]
+            for entry in (name, *scale_names(name, targets).values()):
+                del targets[entry]
             targets[BASE + name.removeprefix("model.")] = torch.empty(0, device="meta")
         return targets
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
         """Load the buffers, the extra state, the scales and the weights that were left out; the rest is in place."""
-        origins = {name.removeprefix(BASE): each for name, each in tensors.items() if name.startswith(BASE)}
-        if origins:
-            base_weights.restore(self._stage, {name: Origin.from_tensor(each) for name, each in origins.items()})
+        records = {name.removeprefix(BASE): tensor for name, tensor in tensors.items() if name.startswith(BASE)}
+        if records:
+            origins = {name: Origin.from_tensor(record) for name, record in records.items()}
+            base_weights.restore(self._stage, origins)
         for prefix, module in self._stage.modules:
             put_scales(module, tensors, f"model.{prefix}")
         names = [name for name in self._changeable() if name in tensors or _unset(name) in tensors]
@@ -256,7 +289,8 @@ def _unset(name: str) -> str:
 class OptimizerState:
     """The optimiser's state per parameter, shared by all versions of the weights."""
 
-    name, shared = "optimizer", False
+    name = "optimizer"
+    shared = False
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
@@ -278,17 +312,17 @@ class OptimizerState:
         return kind in self.kinds or (self._keys is None and kind.startswith("optim."))
 
     def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
-        parameters = self._stage.weights.slot_of  # a tied parameter may be stored under any of its names
-        target = {}
+        slot_of = self._stage.weights.slot_of  # a tied parameter may be stored under any of its names
+        targets = {}
         for name, shape in shapes.items():
             parameter, _, key = name.removeprefix("optim.").rpartition(".")
-            if self.accepts(kind_of(name)) and parameter in parameters:
-                leaf, group = self._stage.leaf_and_group(parameters[parameter])
+            if self.accepts(kind_of(name)) and parameter in slot_of:
+                leaf, group = self._stage.leaf_and_group(slot_of[parameter])
                 if self._keys is None:
-                    target[name] = allocate_state(key, shape, leaf, group)
+                    targets[name] = allocate_state(key, shape, leaf, group)
                 else:
-                    target[name] = built_in_state(self._stage.optimizer, key, leaf, group)
-        return target
+                    targets[name] = built_in_state(self._stage.optimizer, key, leaf, group)
+        return targets
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
         states = self._stage.optimizer_states
@@ -296,7 +330,8 @@ class OptimizerState:
             state.clear()
         for name, tensor in tensors.items():
             parameter, _, key = name.removeprefix("optim.").rpartition(".")
-            states[self._stage.weights.slot_of[parameter]][key] = tensor
+            slot = self._stage.weights.slot_of[parameter]
+            states[slot][key] = tensor
 
 
 class ValuesOnly:
@@ -317,7 +352,8 @@ class ValuesOnly:
 class UpdatesState(ValuesOnly):
     """The number of updates that the stage has made, and of those skipped after an overflow."""
 
-    name, shared = "updates", False
+    name = "updates"
+    shared = False
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
@@ -326,13 +362,16 @@ class UpdatesState(ValuesOnly):
         return {"made": self._stage.updates, "skipped": self._stage.skipped_updates}
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        self._stage.updates, self._stage.skipped_updates = values.get("made", 0), values.get("skipped", 0)
+        self._stage.updates = values.get("made", 0)
+        self._stage.skipped_updates = values.get("skipped", 0)
 
 
 class LossScaleState(ValuesOnly):
     """The dynamic loss scale of float16 training."""
 
-    name, shared, kinds = "loss scale", True, frozenset({"loss scale"})
+    name = "loss scale"
+    shared = True
+    kinds = frozenset({"loss scale"})
 
     def __init__(self, scaler: LossScaler) -> None:
         self._scaler = scaler
@@ -342,13 +381,16 @@ class LossScaleState(ValuesOnly):
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
         if values:
-            self._scaler.scale, self._scaler.good_steps = values["scale"], values["good_steps"]
+            self._scaler.scale = values["scale"]
+            self._scaler.good_steps = values["good_steps"]
 
 
 class LaggedNormState(ValuesOnly):
     """The workers' last squared gradient norms, with which lagged clipping continues; equal on all at a drain."""
 
-    name, shared, kinds = "gradient norms", False, frozenset({"gradient norms"})
+    name = "gradient norms"
+    shared = False
+    kinds = frozenset({"gradient norms"})
 
     def __init__(self, norm: LaggedNorm) -> None:
         self._norm = norm
@@ -363,7 +405,9 @@ class LaggedNormState(ValuesOnly):
 class PlateauState(ValuesOnly):
     """The state of --lr-schedule plateau."""
 
-    name, shared, kinds = "plateau", True, frozenset({"plateau"})
+    name = "plateau"
+    shared = True
+    kinds = frozenset({"plateau"})
 
     def __init__(self) -> None:
         self.plateau = Plateau()
@@ -378,10 +422,12 @@ class PlateauState(ValuesOnly):
 class SynchroniserState:
     """A synchroniser's state: vectors shaped like the flat weights, stored per parameter."""
 
-    name, shared = "synchroniser", True
+    name = "synchroniser"
+    shared = True
 
     def __init__(self, sync: BaseSynchroniser, vector: StageVector) -> None:
-        self._sync, self._vector = sync, vector
+        self._sync = sync
+        self._vector = vector
         self.kinds = frozenset(f"sync.{key}" for key in sync.state_keys)
         self._targets: dict[str, Tensor] = {}  # the vectors that are being loaded
 
@@ -410,12 +456,19 @@ class SynchroniserState:
         """Return views of whole vectors; if any part of a vector is offered, all its parts are required."""
         keys = sorted({name.rpartition(".")[2] for name in shapes if self.accepts(kind_of(name))})
         on_host = declares(self._sync, "state_on_host")
-        live = self._sync.state() if on_host else {}
-        self._targets = {key: live[key] if key in live else self._vector.empty(on_host=on_host) for key in keys}
+        live_vectors = self._sync.state() if on_host else {}
+        targets = {}
+        for key in keys:
+            if key in live_vectors:
+                targets[key] = live_vectors[key]
+            else:
+                targets[key] = self._vector.empty(on_host=on_host)
+        self._targets = targets
         return self._by_parameter(self._targets)
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        filled, self._targets = self._targets, {}
+        filled = self._targets
+        self._targets = {}
         self._sync.load_state(filled if tensors else {})
         self._sync.load_values(values)
 
@@ -423,29 +476,35 @@ class SynchroniserState:
 class SectionSynchronisers:
     """The `SynchroniserState` of each of a worker's sections; their values are alike at a sync point."""
 
-    name, shared = SynchroniserState.name, SynchroniserState.shared
+    name = SynchroniserState.name
+    shared = SynchroniserState.shared
 
     def __init__(self, sections: Sequence[SynchroniserState]) -> None:
         self._sections = sections
-        self.kinds, self.values, self.accepts = sections[0].kinds, sections[0].values, sections[0].accepts
+        self.kinds = sections[0].kinds
+        self.values = sections[0].values
+        self.accepts = sections[0].accepts
 
     def tensors(self) -> dict[str, Tensor]:
-        return {name: tensor for each in self._sections for name, tensor in each.tensors().items()}
+        return {name: tensor for section in self._sections for name, tensor in section.tensors().items()}
 
     def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
-        """A joining replica may be offered a vector for one section that another section has not created yet."""
         targets: dict[str, Tensor] = {}
-        for each in self._sections:
-            targets |= each.load_targets(each.own(shapes) if len(self._sections) > 1 else shapes)
+        for section in self._sections:
+            offered = shapes
+            if len(self._sections) > 1:
+                # A joining replica may be offered a vector for one section that another section has not created yet.
+                offered = section.own(shapes)
+            targets |= section.load_targets(offered)
         return targets
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        for each in self._sections:
-            each.load(tensors, values)
+        for section in self._sections:
+            section.load(tensors, values)
 
 
 class StageReplicaState:
-    """`ReplicaState` of a stage.
+    """Reads and replaces a stage's state between two steps, for averaging and for replicas that join (`ReplicaState`).
 
     Args:
         guard: held while the weights or the optimiser's state change.
@@ -461,9 +520,12 @@ class StageReplicaState:
         load_replica_checkpoint: Callable[[], bool],
         sections: Sequence[StageSection] = (),
     ) -> None:
-        self._sections = {each.section.number: each for each in sections}
+        self._sections = {stage_section.section.number: stage_section for stage_section in sections}
         self._section: StageSection | None = None  # None: the whole stage
-        self._stage, self._states, self._executor, self._guard = stage, states, executor, guard
+        self._stage = stage
+        self._states = states
+        self._executor = executor
+        self._guard = guard
         self.load_replica_checkpoint = load_replica_checkpoint
 
     def of_section(self, number: int) -> StageReplicaState:
@@ -498,7 +560,9 @@ class StageReplicaState:
 
     def _tensors(self) -> dict[str, Tensor]:
         tensors = self._states.tensors() | base_weights.by_reference(self._stage, self._stage.frozen_copies())
-        return tensors if self._section is None else {name: tensors[name] for name in self._section.select(tensors)}
+        if self._section is None:
+            return tensors
+        return {name: tensors[name] for name in self._section.select(tensors)}
 
     def weights_replaced(self, microbatch: int) -> None:
         self._executor.share_tied_weight(microbatch)
