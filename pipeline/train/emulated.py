@@ -36,7 +36,9 @@ class RowSamples:
         return len(self.rows)
 
     def __getitem__(self, key: Key) -> Batch:
-        return (torch.from_numpy(self.rows[[key if isinstance(key, int) else key[1]]])[0],)
+        index = key if isinstance(key, int) else key[1]
+        batch_of_one = torch.from_numpy(self.rows[[index]])
+        return (batch_of_one[0],)
 
     def together(self, keys: list[tuple[int, int]]) -> Batch:
         """Return a stacked micro-batch; NumPy is five times as fast as torch at selecting so few rows."""
@@ -67,8 +69,9 @@ def make_emulated(settings: Settings, *, stages: int, pipelines: int, clock: Dea
     size = settings.global_batch_size(pipelines) * accumulate * (settings.max_steps or STEPS)
     rows = samples(size, draw(settings.seed)).numpy()
     seconds = {Op.FORWARD: emulation.forward_ms / 1e3, Op.BACKWARD: emulation.backward_ms / 1e3}
+    num_blocks = settings.emulate_blocks or stages * settings.num_stages_per_worker
     return Task(
-        model=emulated_model(settings.emulate_blocks or stages * settings.num_stages_per_worker, emulation),
+        model=emulated_model(num_blocks, emulation),
         criterion=EmulatedCriterion(),
         train=NumberedSamples(inputs=RowSamples(rows), targets=RowSamples(rows[:, 0]), size=size),
         val=None,
@@ -78,17 +81,22 @@ def make_emulated(settings: Settings, *, stages: int, pipelines: int, clock: Dea
 
 def emulated_block_costs(settings: Settings, names: Sequence[str], *, parts: int) -> tuple[BlockCost, ...]:
     """Return the costs that --emulate gives these blocks, for one of `parts` equal parts of the largest batch."""
-    emulation, sizes = parse_emulate(settings.emulate or ""), settings.batch_sizes or (settings.batch_size,)
-    largest = sizes.index(settings.batch_size)
-    scale = settings.microbatches_of(largest) * settings.relative_microbatch_size(largest) / parts
-    output, weights = SAMPLE_BYTES * settings.batch_size // parts, round(emulation.param_mb * 1e6)
-    cost = BlockCost("", scale * emulation.forward_ms / 1e3, scale * emulation.backward_ms / 1e3, output, weights)
-    return tuple(replace(cost, name=name, activation_bytes=output, output_float32=0.0) for name in names)
+    emulation = parse_emulate(settings.emulate or "")
+    batch_sizes = settings.batch_sizes or (settings.batch_size,)
+    pipeline = batch_sizes.index(settings.batch_size)  # the one with the largest batch
+    scale = settings.microbatches_of(pipeline) * settings.relative_microbatch_size(pipeline) / parts
+    output_bytes = SAMPLE_BYTES * settings.batch_size // parts
+    weight_bytes = round(emulation.param_mb * 1e6)
+    forward_s = scale * emulation.forward_ms / 1e3
+    backward_s = scale * emulation.backward_ms / 1e3
+    cost = BlockCost("", forward_s, backward_s, output_bytes, weight_bytes)
+    return tuple(replace(cost, name=name, activation_bytes=output_bytes, output_float32=0.0) for name in names)
 
 
 def _warm_up(emulation: Emulation) -> None:
     """Run two steps, since torch's first ones take longer than an emulated step."""
-    block, inputs = EmulatedBlock(emulation), torch.zeros(1, 2)
+    block = EmulatedBlock(emulation)
+    inputs = torch.zeros(1, 2)
     optimizer = build_optimizer(make_optimizer("sgd", learning_rate=0.1), block.parameters())
     for _ in range(2):
         block(inputs)[:, 1].mean().backward()

@@ -25,7 +25,12 @@ from pipeline.train.last_stages import last_stages, transfer
 from pipeline.train.plan import Split, Task
 
 # Keys, or their prefixes, of what travels with the criterion's sums.
-SHARD, ERROR, METRICS, UNLABELLED, AGAIN = "#shard ", "#error ", "#metrics ", "#unlabelled", "#again"
+SHARD = "#shard "
+ERROR = "#error "
+METRICS = "#metrics "
+UNLABELLED = "#unlabelled"
+AGAIN = "#again"
+
 MAX_ATTEMPTS = 20  # of one evaluation
 
 
@@ -75,22 +80,23 @@ def prefixed(metrics: Mapping[str, float], *words: str) -> dict[str, float]:
     ({'eval_loss': 1.0, 'eval_f1': 0.5}, {'eval_matched_loss': 1.0})
     """
     prefix = "".join(f"{word}_" for word in words if word)
-    return {name if name.startswith(prefix) else prefix + name: value for name, value in metrics.items()}
+    return {prefix + name.removeprefix(prefix): value for name, value in metrics.items()}
 
 
 def make_recorder(task: Task, **options: Any) -> OutputRecorder:
     """Return a recorder for the outputs of a task's model; `options` are those of `OutputRecorder`."""
-    given, model = task.evaluation, task.model
+    evaluation = task.evaluation
+    model = task.model
     if not isinstance(model, CutModel):
-        return OutputRecorder(None, preprocess=given.preprocess_logits_for_metrics)
+        return OutputRecorder(None, preprocess=evaluation.preprocess_logits_for_metrics)
     batches = model.recipe.batches
-    labels = Labels(batches.unflatten(batches.example), given.label_names)
+    labels = Labels(batches.unflatten(batches.example), evaluation.label_names)
     metrics = model.recipe.plan.metrics
-    return OutputRecorder(labels, metrics=metrics, preprocess=given.preprocess_logits_for_metrics, **options)
+    return OutputRecorder(labels, metrics=metrics, preprocess=evaluation.preprocess_logits_for_metrics, **options)
 
 
 class Evaluator:
-    """One rank's part in evaluations. All live ranks make the same calls, with the same weights.
+    """Runs evaluations on one rank. All live ranks make the same calls, with the same weights.
 
     Args:
         task: returns the task.
@@ -100,8 +106,11 @@ class Evaluator:
     def __init__(
         self, task: Callable[[], Task], collectives: Collectives, validate: Callable[..., dict[str, float] | None]
     ) -> None:
-        self._task, self._collectives, self._validate = task, collectives, validate
-        self._world, self._others = collectives.world, last_stages(collectives)
+        self._task = task
+        self._collectives = collectives
+        self._validate = validate
+        self._world = collectives.world
+        self._others = last_stages(collectives)
         self.has_failed = False  # whether `join` has raised on all ranks
         self._error: Exception | None = None  # what the user's functions have raised on this rank
 
@@ -116,11 +125,15 @@ class Evaluator:
     ) -> Shard | None:
         """Run shard `number` of `count` on this pipeline; None if it is `interruptible`, and a signal has ended it."""
         task = self._task()
-        records = predicts or task.evaluation.compute_metrics is not None
-        recorder = make_recorder(task, device=self._world.device) if records else None
-        with nullcontext() if recorder is None else recorder.recording():
+        recorder = None
+        if predicts or task.evaluation.compute_metrics is not None:
+            recorder = make_recorder(task, device=self._world.device)
+        recording = nullcontext() if recorder is None else recorder.recording()
+        with recording:
             sums = self._validate(data=data, pipelines=count, pipeline=number, interruptible=interruptible)
-        return None if sums is None else Shard(data, count, number, sums, recorder)
+        if sums is None:
+            return None
+        return Shard(data, count, number, sums, recorder)
 
     def join(self, shard: Shard, *, predicts: bool = False) -> Evaluated | None:
         """Return the result for all shards, with the outputs if it `predicts`; None if this pipeline is cut off.
@@ -130,75 +143,119 @@ class Evaluator:
         """
         world = self._world
         for _ in range(MAX_ATTEMPTS):
-            outcome, outputs = self._exchange(shard, predicts) if world.is_last_stage else (None, None)
+            outcome = None
+            outputs = None
+            if world.is_last_stage:
+                outcome, outputs = self._exchange(shard, predicts)
             outcome = self._collectives.from_last_stage(outcome)
-            error, self._error = self._error, None
+            error = self._error
+            self._error = None
             if outcome is None:
                 return None
             if ERROR in outcome:
                 self.has_failed = True
                 raise error or UserError(outcome[ERROR])
             if AGAIN not in outcome:
-                outputs = transfer(outputs, world.pipeline_group(), source=world.last_worker) if predicts else None
+                if not predicts:
+                    return Evaluated(outcome["sums"], outcome["metrics"])
+                outputs = transfer(outputs, world.pipeline_group(), source=world.last_worker)
                 return Evaluated(outcome["sums"], outcome["metrics"], _as_arrays(outputs or (None, None)))
-            shard = self.run(shard.data, *outcome[AGAIN], predicts=predicts) or shard
+            count, number = outcome[AGAIN]
+            shard = self.run(shard.data, count, number, predicts=predicts) or shard
         raise UserError(f"the pipelines failed {MAX_ATTEMPTS} times to exchange predictions; check their network")
 
     def _exchange(self, shard: Shard, predicts: bool) -> tuple[dict[str, Any] | None, Any]:
-        """Return the outcome of an attempt as JSON, and the joined outputs if this last stage has them."""
-        recorder, others, pipeline = shard.recorder, self._others, self._world.pipeline
-        own = {**shard.sums, SHARD + json.dumps([pipeline, shard.number, shard.shards]): 1.0}
+        """Return the outcome of an attempt as JSON, and the joined outputs if this last stage has them.
+
+        The outcome has the sums and metrics, or an `ERROR`, or the shard to run `AGAIN`. It is None if this pipeline is
+        cut off. Only sums are exchanged, so other values travel as JSON in their keys.
+        """
+        recorder = shard.recorder
+        exchange = self._others
+        pipeline = self._world.pipeline
+        shard_key = SHARD + json.dumps([pipeline, shard.number, shard.shards])
+        message = {**shard.sums, shard_key: 1.0}
         if recorder is not None:
-            others.offer(recorder.take())
-            own |= self._failure(recorder.error, "recording the outputs") | {UNLABELLED: float(not recorder.has_loss)}
+            exchange.offer(recorder.take())
+            message |= self._failure(recorder.error, "recording the outputs")
+            message[UNLABELLED] = float(not recorder.has_loss)
         try:
-            total = others.add_up(own)
-            if total is None or _found(total, ERROR):
-                return total and {ERROR: _found(total, ERROR)[0]}, None
+            # The first round sums the criterion's values, and shows whether the live pipelines have run all shards.
+            total = exchange.add_up(message)
+            if total is None:
+                return None, None
+            errors = _found(total, ERROR)
+            if errors:
+                return {ERROR: errors[0]}, None
             shards = sorted(_found(total, SHARD))
-            pipelines = [each[0] for each in shards]
-            again = {AGAIN: [len(pipelines), pipelines.index(pipeline)]} if pipeline in pipelines else None
-            if again is None or shards != [[each, number, len(shards)] for number, each in enumerate(pipelines)]:
-                return again, None
+            live_pipelines = [owner for owner, _, _ in shards]
+            if pipeline not in live_pipelines:
+                return None, None
+            retry = {AGAIN: [len(live_pipelines), live_pipelines.index(pipeline)]}
+            expected_shards = [[owner, number, len(shards)] for number, owner in enumerate(live_pipelines)]
+            if shards != expected_shards:
+                return retry, None
             sums = {name: value for name, value in total.items() if not name.startswith("#")}
-            means = {} if total.get(UNLABELLED) else self._task().criterion.means(sums)
+            means = {}
+            if not total.get(UNLABELLED):
+                means = self._task().criterion.means(sums)
             if recorder is None:
                 return {"sums": sums, "metrics": means}, None
-            parts = others.collect(pipelines, everywhere=predicts)
-            outputs, own = self._computed(parts, computes=pipeline == pipelines[0], labelled=bool(means))
-            total = others.add_up(own)
+
+            # In the second round, the first pipeline shares the metrics that it has computed from all outputs.
+            parts = exchange.collect(live_pipelines, everywhere=predicts)
+            is_first = pipeline == live_pipelines[0]
+            outputs, message = self._computed(parts, computes=is_first, labelled=bool(means))
+            total = exchange.add_up(message)
         finally:
-            others.offer(None)
-        if total is None or _found(total, ERROR):
-            return total and {ERROR: _found(total, ERROR)[0]}, None
-        if AGAIN in total or not _found(total, METRICS):
-            return again, None
-        return {"sums": sums, "metrics": _found(total, METRICS)[0] | means}, outputs
+            exchange.offer(None)
+        if total is None:
+            return None, None
+        errors = _found(total, ERROR)
+        if errors:
+            return {ERROR: errors[0]}, None
+        computed_metrics = _found(total, METRICS)
+        if AGAIN in total or not computed_metrics:
+            return retry, None
+        return {"sums": sums, "metrics": computed_metrics[0] | means}, outputs
 
     def _computed(self, parts: list[Any] | None, *, computes: bool, labelled: bool) -> tuple[Any, dict[str, float]]:
         """Return the joined outputs, and this last stage's message to the others."""
-        if not parts:
-            return None, {AGAIN: 1.0} if parts is None else {}
-        function = self._task().evaluation.compute_metrics
+        if parts is None:  # a pipeline was lost
+            return None, {AGAIN: 1.0}
+        if not parts:  # another pipeline has collected them
+            return None, {}
+        compute_metrics = self._task().evaluation.compute_metrics
+        metrics = {}
         try:
             outputs = concatenated([part for part in parts if part is not None])
-            metrics = _checked(function(_as_arrays(outputs))) if function and computes and labelled else {}
+            if compute_metrics and computes and labelled:
+                metrics = _checked(compute_metrics(_as_arrays(outputs)))
         except Exception as error:
             return None, self._failure(error, "compute_metrics")
-        return outputs, {METRICS + json.dumps(metrics): 1.0} if computes else {}
+        if not computes:
+            return outputs, {}
+        return outputs, {METRICS + json.dumps(metrics): 1.0}
 
     def _failure(self, error: Exception | None, what: str) -> dict[str, float]:
+        """Keep an error for `join` to raise, and return the message that reports it to the other last stages."""
         self._error = error
-        return {} if error is None else {ERROR + json.dumps(describe_failure(error, what, self._world.rank)): 1.0}
+        if error is None:
+            return {}
+        description = describe_failure(error, what, self._world.rank)
+        return {ERROR + json.dumps(description): 1.0}
 
 
 def describe_failure(error: Exception, what: str, rank: int) -> str:
     """Return the line that other ranks raise for an error in a user's function."""
     text = f"{' '.join(str(error).split()):.2000}"
-    return text if isinstance(error, UserError) else f"{what} has failed on rank {rank}: {type(error).__name__}: {text}"
+    if isinstance(error, UserError):
+        return text
+    return f"{what} has failed on rank {rank}: {type(error).__name__}: {text}"
 
 
 def _found(sums: Mapping[str, float], prefix: str) -> list[Any]:
+    """Return the JSON values in the keys that start with `prefix`, in the same order on all ranks."""
     return [json.loads(name.removeprefix(prefix)) for name in sorted(sums) if name.startswith(prefix)]
 
 
@@ -216,5 +273,6 @@ def _checked(metrics: Any) -> dict[str, Any]:
 
     if not isinstance(metrics, Mapping):
         raise UserError(f"compute_metrics returns {metrics!r:.60}; return a dict of numbers, such as {{'f1': 0.9}}")
-    values: dict[str, Any] = json.loads(json.dumps({str(name): each for name, each in metrics.items()}, default=plain))
+    by_name = {str(name): value for name, value in metrics.items()}
+    values: dict[str, Any] = json.loads(json.dumps(by_name, default=plain))
     return values

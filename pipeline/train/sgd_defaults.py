@@ -46,22 +46,27 @@ def with_sgd_defaults(settings: Settings, *, pipelines: int, synchronised: bool,
     settings = _with_order(settings, synchronised=synchronised, stored=stored)
     if synchronised:
         settings = _with_consensus_stepsize(settings, stored)
-    defaults = synchroniser_defaults(settings.to_values(), pipelines=pipelines)
-    defaults_before = synchroniser_defaults(stored, pipelines=pipelines) if stored else {}
+    sync_defaults = synchroniser_defaults(settings.to_values(), pipelines=pipelines)
+    stored_sync_defaults = synchroniser_defaults(stored, pipelines=pipelines) if stored else {}
     final: dict[str, Any] = {}
-    kept, lowered = {}, {}
-    for name, usual in _unset(settings).items():
-        fresh = min(usual, defaults.get(name, usual)) if synchronised else usual
-        inherits = name in stored and defaults_before.get(name) == defaults.get(name)
-        value = float(stored[name]) if inherits else fresh
-        if name == "momentum" and not value and (settings.nesterov or settings.sync_momentum == "quasi-global"):
-            value = fresh = fresh or REDUCED_MOMENTUM  # these options need a momentum
-        if value == usual and is_plugin(settings.optimizer):  # it stays unset, so that the plugin's default holds
-            continue
+    kept = {}  # from the checkpoint
+    lowered = {}  # for the synchroniser
+    for name, option_default in _unset(settings).items():
+        new_run_value = option_default
+        if synchronised and name in sync_defaults:
+            new_run_value = min(option_default, sync_defaults[name])
+        inherits = name in stored and stored_sync_defaults.get(name) == sync_defaults.get(name)
+        value = float(stored[name]) if inherits else new_run_value
+        needs_momentum = settings.nesterov or settings.sync_momentum == "quasi-global"
+        if name == "momentum" and not value and needs_momentum:
+            new_run_value = new_run_value or REDUCED_MOMENTUM
+            value = new_run_value
+        if value == option_default and is_plugin(settings.optimizer):
+            continue  # it stays unset, so that the plugin's default holds
         final[name] = value
-        if value != fresh:
+        if value != new_run_value:
             kept[name] = value
-        elif value != usual:
+        elif value != option_default:
             lowered[name] = value
     if kept:
         logger.info(f"keeping {_as_options(kept)} from the checkpoint; set {_names(kept)} to override")
@@ -84,16 +89,27 @@ def synchroniser_defaults(values: Mapping[str, Any], *, pipelines: int) -> dict[
         return {}
     if name == "dist_async" and pipelines == 1:  # no gradient is stale
         return {"momentum": REDUCED_MOMENTUM} if _is_coarse(name, values) else {}
-    found = {field: value for field in FIELDS if (value := getattr(entry, field)) is not None}
+    defaults = {}
+    for field in FIELDS:
+        value = getattr(entry, field)
+        if value is not None:
+            defaults[field] = value
     if name in DELAYED_BY_COMPRESSION and _is_coarse(name, values) and momentum_order(values.get) == "after":
-        found["momentum"] = REDUCED_MOMENTUM
-    return found
+        defaults["momentum"] = REDUCED_MOMENTUM
+    return defaults
 
 
 def _is_coarse(name: str, values: Mapping[str, Any]) -> bool:
-    usual = "sign" if name == "ef_sgd" else "none"
-    given = "2bit" if values.get("gc_type") == "2bit" else values.get("compressor") or usual
-    compressor = COMPRESSORS.get(given.partition(":")[0])
+    """Return whether the synchroniser `name` uses a coarse compressor under these settings."""
+    if values.get("gc_type") == "2bit":
+        spec = "2bit"
+    elif values.get("compressor"):
+        spec = values["compressor"]
+    elif name == "ef_sgd":
+        spec = "sign"
+    else:
+        spec = "none"
+    compressor = COMPRESSORS.get(spec.partition(":")[0])
     return compressor is not None and compressor.coarse
 
 
@@ -124,7 +140,12 @@ def _with_consensus_stepsize(settings: Settings, stored: Mapping[str, Any]) -> S
 
 
 def _unset(settings: Settings) -> dict[str, float]:
-    unset = {name: float(value) for name in FIELDS if isinstance(value := getattr(settings, name), Default)}
+    """Return the default of each of `FIELDS` that the user has not set."""
+    unset = {}
+    for name in FIELDS:
+        value = getattr(settings, name)
+        if isinstance(value, Default):
+            unset[name] = float(value)
     if settings.optimizer == "muon" and "momentum" in unset:
         unset["momentum"] = MUON_MOMENTUM
     return unset
@@ -140,4 +161,6 @@ def _names(values: Mapping[str, float]) -> str:
 
 def _described(settings: CompressionConfig) -> str:
     compressor = settings.compressor if settings.gc_type == "none" else settings.gc_type
-    return settings.synchroniser + (f" with the {compressor} compressor" if compressor else "")
+    if compressor:
+        return f"{settings.synchroniser} with the {compressor} compressor"
+    return settings.synchroniser

@@ -22,18 +22,27 @@ Started = tuple[Action | None, float]  # an entry of the flight recorder
 
 
 def wait_for_hang(newest: Callable[[], Started], warm: Callable[[], bool], ended: Callable[[], bool]) -> int | None:
-    """Return the number of timeouts for which `newest` has not changed once they are too many, or None at the end.
+    """Wait until the worker hangs, and return for how many timeouts it has; return None if training ends first.
 
     Args:
+        newest: returns what the worker has started last.
         warm: whether the worker has made an update.
         ended: waits for the next check. Checks are counted instead of seconds, so that a suspension is no hang.
     """
-    seen, checks = newest(), 0
+    previous = newest()
+    idle_checks = 0
     while not ended():
-        before, seen = seen, newest()
-        checks = checks + 1 if seen == before else 0
-        timeouts = STEP_TIMEOUTS if seen[0] is not None and warm() else OTHER_TIMEOUTS
-        if checks >= timeouts * CHECKS:
+        current = newest()
+        if current == previous:
+            idle_checks += 1
+        else:
+            idle_checks = 0
+        previous = current
+
+        action, _ = current
+        is_in_step = action is not None and warm()
+        timeouts = STEP_TIMEOUTS if is_in_step else OTHER_TIMEOUTS
+        if idle_checks >= timeouts * CHECKS:
             return timeouts
     return None
 
@@ -41,8 +50,10 @@ def wait_for_hang(newest: Callable[[], Started], warm: Callable[[], bool], ended
 @contextmanager
 def ending_if_hung(trainer: Trainer) -> Iterator[None]:
     """Under a launcher, end this process with the stack of the calling thread if the body hangs."""
-    world, started = trainer.world, trainer.executor.flight_recorder.started
-    ended, thread = threading.Event(), threading.get_ident()
+    world = trainer.world
+    started = trainer.executor.flight_recorder.started
+    ended = threading.Event()
+    training_thread = threading.get_ident()
 
     def watch() -> None:
         timeouts = wait_for_hang(
@@ -52,7 +63,7 @@ def ending_if_hung(trainer: Trainer) -> Iterator[None]:
         )
         if timeouts is None:
             return
-        stack = "".join(traceback.format_stack(sys._current_frames()[thread]))
+        stack = "".join(traceback.format_stack(sys._current_frames()[training_thread]))
         text = f"{stack}no progress for {timeouts * world.timeout_s:g} s ({timeouts} times --timeout) at the line above"
         with suppress(OSError, EOFError, ValueError):  # the launcher may be gone
             os.write(2, f"{text}\n".encode())
