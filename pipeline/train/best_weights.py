@@ -27,20 +27,25 @@ class BestWeights:
         step: at which the copy was made; None if there is none.
     """
 
-    name, shared, kinds = "best weights", True, frozenset[str]()
+    name = "best weights"
+    shared = True
+    kinds = frozenset[str]()
 
     def __init__(self, stage: Stage, guard: AbstractContextManager[Any]) -> None:
-        self._stage, self._guard, self._weights = stage, guard, States([WeightsState(stage)])
+        self._stage = stage
+        self._guard = guard
+        self._weights = States([WeightsState(stage)])
         self._copies: dict[str, Tensor] = {}
         self.step: int | None = None
 
     def keep(self, step: int) -> None:
         """Copy the stage's weights and those that it borrows, in place of the earlier copy."""
         with self._guard:
-            self._copies.clear()
+            self._copies.clear()  # first, so that two copies are never in memory
             borrowed = self._stage.borrowed_state() | self._stage.frozen_copies()
             live = self._weights.tensors() | by_reference(self._stage, borrowed)
-            self._copies, self.step = self._stage.snapshot(live), step
+            self._copies = self._stage.snapshot(live)
+            self.step = step
 
     def restore(self) -> None:
         """Give the stage the weights of the copy."""
@@ -48,7 +53,7 @@ class BestWeights:
             self._weights.copy_from(self._copies, {})
 
     def tensors(self) -> dict[str, Tensor]:
-        return {PREFIX + name: each for name, each in self._copies.items()}
+        return {PREFIX + name: tensor for name, tensor in self._copies.items()}
 
     def values(self) -> dict[str, Any]:
         return {} if self.step is None else {"step": self.step}
@@ -58,15 +63,21 @@ class BestWeights:
 
     def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
         """Leave out the weights of other stages' modules, which a snapshot also has."""
-        stage, offered = self._stage, [name for name in shapes if name.startswith(PREFIX)]
+        stage = self._stage
+        offered = [name for name in shapes if name.startswith(PREFIX)]
         if not offered:
             return {}
         aliases = (f"model.{name}" for name, _, _ in parameter_refs(stage.modules))
-        held = (*stage.model_state(), *stage.borrowed_state(), *stage.homes(), *aliases)
-        own = {PREFIX + name.rpartition(".")[0] for name in held}
-        wanted = (name for name in offered if not name.startswith(f"{PREFIX}model.") or name.rpartition(".")[0] in own)
-        return {name: torch.empty(0, device="meta") for name in wanted}
+        local_names = (*stage.model_state(), *stage.borrowed_state(), *stage.homes(), *aliases)
+        local_modules = {PREFIX + name.rpartition(".")[0] for name in local_names}
+        targets = {}
+        for name in offered:
+            is_weight = name.startswith(f"{PREFIX}model.")
+            module = name.rpartition(".")[0]
+            if not is_weight or module in local_modules:
+                targets[name] = torch.empty(0, device="meta")
+        return targets
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        self._copies = {name.removeprefix(PREFIX): each for name, each in tensors.items()}
+        self._copies = {name.removeprefix(PREFIX): tensor for name, tensor in tensors.items()}
         self.step = values.get("step")

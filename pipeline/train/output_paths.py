@@ -42,8 +42,8 @@ def rank_outputs(settings: Settings, *, pipeline: int, stage: int, last_worker: 
         kinds |= {"runs": "folder", "metrics": "file"}
     if pipeline == 0 and stage == 0:
         kinds |= {"out": "folder"}
-    given = {name: getattr(settings, name) for name in kinds}
-    return [Output(name, Path(path), kinds[name]) for name, path in given.items() if path is not None]
+    paths = {name: getattr(settings, name) for name in kinds}
+    return [Output(name, Path(path), kinds[name]) for name, path in paths.items() if path is not None]
 
 
 def check_outputs_writable(outputs: Iterable[Output], *, rank: int | None = None, host: str = "") -> None:
@@ -62,9 +62,11 @@ def check_outputs_writable(outputs: Iterable[Output], *, rank: int | None = None
             else:
                 _try_file(path, whole=kind == "whole file")
         except OSError as error:
-            why = describe_write_error(error, path.parent)
-            found = "" if rank is None else f", as rank {rank} on {host} found"
-            raise UserError(f"{option(name)} {path}: cannot be written ({why}){found}; give a writable path") from None
+            reason = describe_write_error(error, path.parent)
+            where = "" if rank is None else f", as rank {rank} on {host} found"
+            raise UserError(
+                f"{option(name)} {path}: cannot be written ({reason}){where}; give a writable path"
+            ) from None
 
 
 def _try_folder(path: Path) -> None:
@@ -106,12 +108,12 @@ def rescue_weights(
     """
     from safetensors.torch import save_file
 
-    named = {name.removeprefix("model."): tensor.detach().cpu().contiguous() for name, tensor in state.items()}
-    named |= {borrower: named[owner] for borrower, owner in ties.items() if owner in named}
-    cloned = {name: tensor.clone() for name, tensor in named.items()}  # safetensors refuses shared memory
-    part = "model.safetensors" if stages == 1 else f"model-stage-{stage}-of-{stages}.safetensors"
+    weights = {name.removeprefix("model."): tensor.detach().cpu().contiguous() for name, tensor in state.items()}
+    weights |= {alias: weights[owner] for alias, owner in ties.items() if owner in weights}
+    cloned = {name: tensor.clone() for name, tensor in weights.items()}  # safetensors refuses shared memory
+    file_name = "model.safetensors" if stages == 1 else f"model-stage-{stage}-of-{stages}.safetensors"
     try:
-        path = Path(tempfile.mkdtemp(prefix="heturun-weights-", dir=folder)) / part
+        path = Path(tempfile.mkdtemp(prefix="heturun-weights-", dir=folder)) / file_name
         save_file(cloned, path, metadata=dict(metadata or {"format": "pt"}))
     except Exception as error:  # safetensors has an error of its own; training is over, and this was the last resort
         return f"nor could the weights of stage {stage} be put anywhere else on {host} ({error})"

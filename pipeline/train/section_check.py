@@ -24,27 +24,46 @@ def check_sections(sections: Sequence[StageSection], collectives: Collectives) -
     Raises:
         UserError: on all ranks, if names, shapes, strides or types differ; on a rank that joins late, if its own do.
     """
-    lines = {str(each.section.number): each.describe() for each in sections}
-    own = {number: hashlib.sha256("\n".join(text).encode()).hexdigest()[:16] for number, text in lines.items()}
-    found: dict[str, list[str]] = {}  # section -> its distinct digests
-    for digests in () if collectives.joined_late else collectives.gather_to_zero(own) or ():
-        for number, digest in digests.items():
-            found[number] = sorted({*found.get(number, ()), digest})
-    found = collectives.broadcast_from_zero(found)
+    descriptions = {str(part.section.number): part.describe() for part in sections}
+    local_digests = {}
+    for number, lines in descriptions.items():
+        text = "\n".join(lines)
+        local_digests[number] = hashlib.sha256(text.encode()).hexdigest()[:16]
+
+    job_digests: dict[str, list[str]] = {}  # section -> its distinct digests
+    if not collectives.joined_late:
+        for rank_digests in collectives.gather_to_zero(local_digests) or ():
+            for number, digest in rank_digests.items():
+                job_digests[number] = sorted({*job_digests.get(number, ()), digest})
+    job_digests = collectives.broadcast_from_zero(job_digests)
+
     if collectives.joined_late:
-        for number in (number for number, digest in own.items() if digest not in found.get(number, [digest])):
-            raise UserError(f"section {number} of this pipeline has other tensors than the running job; {REMEDY}")
+        for number, digest in local_digests.items():
+            if number in job_digests and digest not in job_digests[number]:
+                raise UserError(f"section {number} of this pipeline has other tensors than the running job; {REMEDY}")
         return
-    for number in (number for number, digests in found.items() if len(digests) > 1):
-        mine = [collectives.world.pipeline, lines[number][:MAX_LINES]] if number in lines else None
-        everyone = [each for each in collectives.gather_to_zero(mine) or () if each]
-        difference = collectives.broadcast_from_zero(_first_difference(everyone))
-        raise UserError(f"the pipelines differ in section {number}{difference}; {REMEDY}")
+
+    differing = [number for number, digests in job_digests.items() if len(digests) > 1]
+    if not differing:
+        return
+    # Only now are the descriptions themselves sent, so that the error can name a tensor.
+    number = differing[0]
+    local_report = None
+    if number in descriptions:
+        local_report = [collectives.world.pipeline, descriptions[number][:MAX_LINES]]
+    gathered = collectives.gather_to_zero(local_report) or ()
+    reports = [report for report in gathered if report]
+    difference = collectives.broadcast_from_zero(_first_difference(reports))
+    raise UserError(f"the pipelines differ in section {number}{difference}; {REMEDY}")
 
 
 def _first_difference(pipelines: Sequence[Any]) -> str:
+    """Describe the first line in which one of these [pipeline, lines] differs from the first; "" if none does."""
+    if not pipelines:
+        return ""
+    first_pipeline, first_lines = pipelines[0]
     for pipeline, lines in pipelines[1:]:
-        for one, other in zip_longest(pipelines[0][1], lines, fillvalue="nothing more"):
-            if one != other:
-                return f": pipeline {pipelines[0][0]} has {one}, and pipeline {pipeline} has {other}"
+        for expected, actual in zip_longest(first_lines, lines, fillvalue="nothing more"):
+            if expected != actual:
+                return f": pipeline {first_pipeline} has {expected}, and pipeline {pipeline} has {actual}"
     return ""
