@@ -48,15 +48,21 @@ class BestMetric(NamedTuple):
 
         def gain(before: float | None) -> float:
             sign = 1 if config.maximises else -1
-            return sign * value - (-math.inf if before is None else sign * before)
+            score_before = -math.inf if before is None else sign * before
+            return sign * value - score_before
 
         best = self
         if gain(self.value) > 0:
-            best = self._replace(improvements=((step, value, metrics), *self.improvements)[:REMEMBERED])
+            improvements = ((step, value, metrics), *self.improvements)
+            best = self._replace(improvements=improvements[:REMEMBERED])
         if not periodic:
             return best
-        waited = 0 if gain(self.reference) > config.early_stopping_threshold else self.waited + 1
-        return best._replace(reference=value if gain(self.reference) > 0 else self.reference, waited=waited)
+        periodic_gain = gain(self.reference)
+        if periodic_gain > 0:
+            best = best._replace(reference=value)
+        if periodic_gain > config.early_stopping_threshold:
+            return best._replace(waited=0)
+        return best._replace(waited=self.waited + 1)
 
 
 def metric_key(name: str | None, first_set: str) -> str:
@@ -65,12 +71,14 @@ def metric_key(name: str | None, first_set: str) -> str:
     >>> metric_key("f1", ""), metric_key("eval_a_f1", "a"), metric_key(None, "a")
     ('eval_f1', 'eval_a_f1', 'eval_a_loss')
     """
-    return "eval_" + (name or f"{first_set}_loss".lstrip("_")).removeprefix("eval_")
+    if not name:
+        name = f"{first_set}_loss".lstrip("_")
+    return "eval_" + name.removeprefix("eval_")
 
 
 def metric_value(metrics: Mapping[str, Any], key: str) -> float:
     """Return a metric, or raise `UserError` if it is absent or not a number."""
     if not isinstance(metrics.get(key), Real):
-        numbers = ", ".join(name for name, value in metrics.items() if isinstance(value, Real))
-        raise UserError(f"--metric-for-best-model: the validation has no number named {key}; choose from {numbers}")
+        choices = ", ".join(name for name, value in metrics.items() if isinstance(value, Real))
+        raise UserError(f"--metric-for-best-model: the validation has no number named {key}; choose from {choices}")
     return float(metrics[key])

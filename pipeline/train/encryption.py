@@ -13,19 +13,22 @@ from pipeline.settings import Settings
 
 def check_encryption(settings: Settings, collectives: Collectives) -> None:
     """Connect to the other ranks; raise `UserError` if the job has no secret key, or tensors would travel in clear."""
-    world, has_tunnel = collectives.world, bool(os.environ.get(TUNNEL_VARIABLE))
-    key_from_mpi = world.mpi and world.identity.store_address is None and (has_tunnel or world.identity.one_host)
+    world = collectives.world
+    has_tunnel = bool(os.environ.get(TUNNEL_VARIABLE))
+    is_mpi_private = has_tunnel or world.identity.one_host
+    key_from_mpi = world.mpi and world.identity.store_address is None and is_mpi_private
     if world.size > 1 and job_key(os.environ) is None and not key_from_mpi:
         raise UserError(
             f"--require-encryption: under {world.launcher} this job has no secret key; give every process the same "
             "HETURUN_KEY, e.g. from `openssl rand -hex 32`, or start it with heturun"
         )
     collectives.connect()
-    what = f"the activations of pipeline {world.pipeline}" if collectives.is_elastic else "gradients or activations"
-    check_tunnels(what, [peer.host for peer in world.peers], [peer.tunnel for peer in world.peers])
+    traffic = f"the activations of pipeline {world.pipeline}" if collectives.is_elastic else "gradients or activations"
+    check_tunnels(traffic, [peer.host for peer in world.peers], [peer.tunnel for peer in world.peers])
     if collectives.is_elastic and (settings.replica_transport == "nccl" or not settings.encrypts):
         given = "--replica-transport nccl" if settings.encrypts else "--no-encryption"
-        if not (has_tunnel or (world.identity.one_host and not world.identity.servers)):
+        stays_on_host = world.identity.one_host and not world.identity.servers
+        if not has_tunnel and not stays_on_host:
             raise UserError(
                 f"--require-encryption with {given}: weights would leave {world.host} unencrypted, since it declared "
                 f"no tunnel; leave out {given}, or declare one"

@@ -20,7 +20,8 @@ def drop_ignored_options(settings: Settings) -> Settings:
 
     An outer momentum of 1 or more is kept, with a warning too.
     """
-    if warning := settings.outer_momentum_warning():
+    warning = settings.outer_momentum_warning()
+    if warning:
         logger.warning(warning, extra=STDOUT)
     for name, (default, reason) in settings.ignored_options().items():
         logger.warning(f"warning: {option(name)} {getattr(settings, name)} has no effect {reason}", extra=STDOUT)
@@ -29,21 +30,30 @@ def drop_ignored_options(settings: Settings) -> Settings:
 
 
 def with_log_lines(task: Task, settings: Config) -> Task:
-    """Give a criterion its `log_format`: from `wording`, the old name, else with the metrics of its script's own."""
+    """Return the task with a criterion that has a `log_format`.
+
+    An older criterion calls it `wording`. One that has neither logs the metrics of its script's built-in criterion.
+    """
     criterion = task.criterion
-    current, old = getattr(criterion, "log_format", None), getattr(criterion, "wording", None)
-    if current is not None and old in (None, current):
+    log_format = getattr(criterion, "log_format", None)
+    wording = getattr(criterion, "wording", None)
+    if log_format is not None and wording in (None, log_format):
         return task
     built_in: Criterion = BertPretraining() if settings.task == "bert" else Classification()
-    log_format, means = (built_in.log_format, built_in.means) if old is None else (old, criterion.means)
-    return replace(task, criterion=cast(Criterion, _LoggedAs(criterion, log_format, means)))
+    if wording is None:
+        adapted = _LoggedAs(criterion, built_in.log_format, built_in.means)
+    else:
+        adapted = _LoggedAs(criterion, wording, criterion.means)
+    return replace(task, criterion=cast(Criterion, adapted))
 
 
 class _LoggedAs:
     """Computes the loss as `criterion` does, and logs the `means` of its sums in `log_format`."""
 
     def __init__(self, criterion: Criterion, log_format: LogFormat, means: Callable[..., dict[str, float]]) -> None:
-        self._criterion, self.log_format, self.means = criterion, log_format, means
+        self._criterion = criterion
+        self.log_format = log_format
+        self.means = means
 
     def __call__(self, *arguments: Any) -> Any:
         return self._criterion(*arguments)

@@ -12,16 +12,18 @@ from pipeline.sync.registry import ALLREDUCE, SECTIONED
 
 def check_unequal(settings: Settings, placement: Placement) -> None:
     """Raise `UserError` if the pipelines are unequal, and these settings need equal ones."""
-    partition_of(settings.partition, placement.depths, 0)
+    partition_of(settings.partition, placement.depths, 0)  # raises if --partition does not fit the layout
     if not are_unequal(settings.partition, placement.depths):
         return
     given = f"--partition {settings.partition}" if placement.is_rectangle else f"layout {placement.name}"
-    if problem := _problem(settings):
+    problem = _problem(settings)
+    if problem:
         raise UserError(f"{given} has unequal pipelines, which {problem}")
 
 
 def _problem(settings: Settings) -> str:
-    sync, schedule = settings.synchroniser, f"--pipeline {settings.pipeline}"
+    sync = settings.synchroniser
+    schedule = f"--pipeline {settings.pipeline}"
     if sync not in SECTIONED:
         return f"--sync {sync} cannot synchronise; choose {', '.join(SECTIONED)}, or equal pipelines"
     if settings.num_stages_per_worker > 1:
