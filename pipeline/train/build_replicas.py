@@ -64,29 +64,31 @@ class SyncComponents:
 
 def plan_segments(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Segments, TrainSampler]:
     """Return the run's segments, and the sampler that maps a global batch index to its samples."""
-    pipelines, step_schedule = plan.settings.counted_pipelines(collectives.world.num_pipelines), plan.step_schedule
+    pipelines = plan.settings.counted_pipelines(collectives.world.num_pipelines)
     dispatched = isinstance(collectives, ElasticCollectives)
     per_index = plan.settings.team if dispatched else pipelines  # pipelines that share one global batch index
     sync = make_synchroniser(plan.settings)
-    # If interleaved, all pipelines take part in the last update of an epoch.
     has_shares = plan.settings.unequal_batches or bool(plan.settings.batch_sizes and plan.settings.nominal_batch_sizes)
+    # If interleaved, all pipelines take part in the last update of an epoch.
     interleaved = dispatched and sync.equal_batches and (averages_gradients(sync) or has_shares)
     shards = pipelines if interleaved else per_index
+    num_samples = samples_read(plan.settings, task.train.size, pipelines=pipelines)
+    team = per_index if dispatched else 1
+    order = task.order or partitioned_order(plan.settings, task.train, pipelines=pipelines, team=team)
     sampler = make_sampler(
         plan.settings,
-        samples_read(plan.settings, task.train.size, pipelines=pipelines),
+        num_samples,
         pipelines=shards,
         pipeline=collectives.world.pipeline % shards,
         min_samples=plan.min_samples,
         start_position=plan.position,
-        order=task.order
-        or partitioned_order(plan.settings, task.train, pipelines=pipelines, team=per_index if dispatched else 1),
+        order=order,
     )
     if interleaved:
         # The pipelines then read the same samples as those of a static job.
         sampler = interleaved_sampler(sampler, team=per_index, keep_tail=plan.settings.elastic)
     segments = Segments(
-        step_schedule=step_schedule,
+        step_schedule=plan.step_schedule,
         pipelines=pipelines // per_index,
         global_batches_per_epoch=sampler.batches_per_epoch,
         first_batch_index=sampler.first_batch,
@@ -121,18 +123,20 @@ def make_sync_components(
         sections: tuple[StageSection, ...] = ()
         if plan.unequal:
             collectives.hold(plan.sections())
-            sections = split_stage(stage, plan.sections().held_by(collectives.world.pipeline, collectives.world.stage))
+            local_sections = plan.sections().held_by(collectives.world.pipeline, collectives.world.stage)
+            sections = split_stage(stage, local_sections)
         builder = _make_builder(plan, collectives, stage, sections, transport, guard, uneven=uneven)
-        for sync in (each.sync for each in builder.sections):
+        for section in builder.sections:
+            sync = section.sync
             if isinstance(sync, StreamingDiLoCo):
                 sync.place(weight_order(model), samples=plan.settings.batch_size_of(collectives.world.pipeline))
         replicas = builder.build(
             segments, sampler, late=collectives.joined_late, on_distance=on_consensus_distance, on_rejoin=on_rejoin
         )
-        stateful = SectionSynchronisers([SynchroniserState(each.sync, each.vector) for each in builder.sections])
+        sync_states = [SynchroniserState(section.sync, section.vector) for section in builder.sections]
+        stateful = SectionSynchronisers(sync_states)
         return SyncComponents(replicas, (stateful,), builder.healths[0], sections)
     assert isinstance(collectives, StaticCollectives)
-    late, shared_memory = stage.late_gradient_names, not plan.settings.no_shared_memory
     return SyncComponents(
         StaticReplicas(
             collectives,
@@ -140,8 +144,8 @@ def make_sync_components(
             sampler,
             segments,
             sections=plan.sections(),
-            late=late,
-            shared_memory=shared_memory,
+            late=stage.late_gradient_names,
+            shared_memory=not plan.settings.no_shared_memory,
             has_shares=bool(plan.settings.microbatch_counts),
         )
     )
@@ -157,14 +161,19 @@ def _make_builder(
     *,
     uneven: bool,
 ) -> ReplicaBuilder:
-    settings, timeout_s = plan.settings, collectives.world.timeout_s
+    settings = plan.settings
+    timeout_s = collectives.world.timeout_s
     sync = make_synchroniser(settings)
     if settings.replica_transport == "nccl" and "parameters" in sync.acts_on and not mixes_on_device("nccl", sync):
         how = "parameter servers" if sync.uses_servers else "a background thread"
         collectives.report_tcp_fallback(f"{settings.synchroniser}, as it is set, mixes through {how}")
     group = collectives.elastic_group
-    held: Sequence[StageSection | None] = [*sections] or [None]
-    parts = [_section_parts(plan, stage, group, *each) for each in zip(held, group.endpoints, strict=True)]
+    local_sections: Sequence[StageSection | None] = sections
+    if not sections:
+        local_sections = [None]  # the whole stage
+    parts = []
+    for section, endpoint in zip(local_sections, group.endpoints, strict=True):
+        parts.append(_section_parts(plan, stage, group, section, endpoint))
     attempt = current_attempt(os.environ)
     return ReplicaBuilder(
         sections=parts,
@@ -210,12 +219,15 @@ def _section_parts(
         state=settings.sync_momentum == "average",
         buffers=settings.sync_buffers,
     )
+    momentum = None
+    if "parameters" in sync.acts_on:
+        momentum = _momentum_policy(settings, sync, stage, section)
     return SectionParts(
         sync=sync,
         weights=stage.weights,
         vector=vector,
         endpoint=endpoint,
-        momentum=_momentum_policy(settings, sync, stage, section) if "parameters" in sync.acts_on else None,
+        momentum=momentum,
         copy_buffers=partial(SharedBuffers(stage, section).exchange, context=group.context_of(endpoint)),
     )
 
@@ -224,6 +236,7 @@ def _stage_parts(plan: RunPlan, stage: Stage, vector: StageVector, guard: Abstra
     """Return what all sections share. `vector` serves to send gradients early, which only equal pipelines do."""
     settings = plan.settings
     any_lags = any(plan.spec_of(pipeline).lagged_norm for pipeline in range(len(plan.partitions)))
+    clips_by_lagged_norm = settings.clip_grad_norm is not None and any_lags
 
     def wrap_reducer(reducer: SynchroniserReducer) -> Reducer:
         if not momentum_before_compression(settings):
@@ -237,7 +250,7 @@ def _stage_parts(plan: RunPlan, stage: Stage, vector: StageVector, guard: Abstra
         ),
         updates_separately=stage.optimizer_keys is not None and len(stage.weights.newest.flats) == 1,
         may_skip_parameters=True,
-        has_momentum=stage.optimizer_keys != frozenset() or (settings.clip_grad_norm is not None and any_lags),
+        has_momentum=stage.optimizer_keys != frozenset() or clips_by_lagged_norm,
         wrap_reducer=wrap_reducer,
     )
 

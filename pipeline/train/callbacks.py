@@ -66,7 +66,7 @@ def events_of(callback: Any) -> set[str]:
 
 def handles(callbacks: Sequence[Any], event: str) -> bool:
     """Return whether any callback handles an event."""
-    return any(event in events_of(each) for each in callbacks)
+    return any(event in events_of(callback) for callback in callbacks)
 
 
 def checked_callbacks(callbacks: Any) -> tuple[Any, ...]:
@@ -77,28 +77,34 @@ def checked_callbacks(callbacks: Any) -> tuple[Any, ...]:
     """
     if not isinstance(callbacks, list | tuple | None):
         raise UserError(f"callbacks is a {type(callbacks).__name__}; give a list, as in callbacks=[MyCallback()]")
-    found = tuple(each() if isinstance(each, type) else each for each in callbacks or ())
-    for callback in found:
-        events, name = events_of(callback), type(callback).__name__
-        if others := sorted(events - set(EVENTS)):
+    instances = tuple(given() if isinstance(given, type) else given for given in callbacks or ())
+    for callback in instances:
+        events = events_of(callback)
+        name = type(callback).__name__
+        unsupported = sorted(events - set(EVENTS))
+        if unsupported:
             raise UserError(
-                f"the callback {name} has {', '.join(others)}, but fit calls only {', '.join(EVENTS)}; use "
+                f"the callback {name} has {', '.join(unsupported)}, but fit calls only {', '.join(EVENTS)}; use "
                 "heturun.Trainer, or a loop of your own with heturun.Pipeline"
             )
         if not events:
             raise UserError(f"a callback is a {name}; give an object with some of the methods {', '.join(EVENTS)}")
-    states_of(found)
-    return found
+    states_of(instances)  # raises now, rather than at the first checkpoint
+    return instances
 
 
 def call(
     callbacks: Sequence[Any], event: str, args: Any, state: TrainerState, control: TrainerControl, **more: Any
 ) -> None:
     """Call each callback's method for an event, with those of `more` that it takes."""
-    for method in filter(None, (getattr(each, event, None) for each in callbacks)):
+    for callback in callbacks:
+        method = getattr(callback, event, None)
+        if not method:
+            continue
         parameters = inspect.signature(method).parameters
-        takes_all = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
-        returned = method(args, state, control, **{k: v for k, v in more.items() if takes_all or k in parameters})
+        takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+        keywords = {name: value for name, value in more.items() if takes_all or name in parameters}
+        returned = method(args, state, control, **keywords)
         control.should_training_stop |= getattr(returned, "should_training_stop", False)
         control.should_save |= getattr(returned, "should_save", False)
 
@@ -107,9 +113,12 @@ def states_of(callbacks: Sequence[Any]) -> list[list[Any]]:
     """Return [class name, JSON state] of the callbacks that have a state; raises `UserError` if it cannot be stored."""
     states = []
     for callback in callbacks:
-        name, state = type(callback).__name__, _state_of(callback)
+        name = type(callback).__name__
+        state = _state_of(callback)
+        if state is None:
+            continue
         try:
-            states += [] if state is None else [[name, encode(state, strict=True)]]
+            states.append([name, encode(state, strict=True)])
         except TypeError as error:
             raise UserError(f"the state of the callback {name}: {error}; return numbers, text or tensors") from None
     return states
@@ -118,17 +127,21 @@ def states_of(callbacks: Sequence[Any]) -> list[list[Any]]:
 def _state_of(callback: Any) -> Any:
     if hasattr(callback, "state_dict") and hasattr(callback, "load_state_dict"):
         return callback.state_dict()
-    exported = getattr(callback, "state", None)  # transformers' ExportableState
-    return exported().get("attributes") if inspect.ismethod(exported) else None
+    export_state = getattr(callback, "state", None)  # transformers' ExportableState
+    if inspect.ismethod(export_state):
+        return export_state().get("attributes")
+    return None
 
 
 def load_states(callbacks: Sequence[Any], states: Sequence[Sequence[Any]]) -> None:
     """Give each state of `states_of` to the next callback of its class, if there is one."""
     waiting = list(callbacks)
     for name, state in states:
-        index = next((n for n, each in enumerate(waiting) if type(each).__name__ == name), None)
-        callback = None if index is None else waiting.pop(index)
+        waiting_names = [type(callback).__name__ for callback in waiting]
+        if name not in waiting_names:
+            continue
+        callback = waiting.pop(waiting_names.index(name))
         if hasattr(callback, "load_state_dict"):
-            callback.load_state_dict(decode(state))  # type: ignore[union-attr]
+            callback.load_state_dict(decode(state))
         elif _state_of(callback) is not None:
             vars(callback).update(decode(state))

@@ -22,7 +22,8 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
     Raises:
         UserError: on all ranks, if the stages differ from the whole model in a mode that the run uses.
     """
-    model, settings = task.model, plan.settings
+    model = task.model
+    settings = plan.settings
     partitions = [counts for counts in dict.fromkeys(plan.partitions) if len(counts) > 1]
     if not isinstance(model, CutModel) or not partitions:
         return
@@ -31,31 +32,40 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
             f"the forward keeps {min(model.recipe.plan.carried)} for the next forward, which the stages of one worker "
             f"would share under --pipeline {settings.pipeline}; choose a schedule with one stage per worker"
         )
-    if plan.spec.stages_per_worker > 1 and (changes := model.recipe.plan.outer_changes):
+    if plan.spec.stages_per_worker > 1 and model.recipe.plan.outer_changes:
+        changes = model.recipe.plan.outer_changes
         logger.warning(
             f"warning: the forward changes {changes[0]}, and under --pipeline {settings.pipeline} does so once for "
             "each stage of a worker; if its result depends on that, choose a schedule with one stage per worker"
         )
 
-    for name, stage in (item for each in partitions for item in model.recipe.plan.assigned_by_stage(each).items()):
-        if stage and task.optimizer is not None and task.optimizer.hooks_mention(name.rpartition(".")[2]):
-            raise UserError(
-                f"a hook of the optimiser uses {name}, which the forward assigns only from stage {stage} on; assign it "
-                "before the first layer, or in the hook"
-            )
+    for counts in partitions:
+        for name, stage in model.recipe.plan.assigned_by_stage(counts).items():
+            attribute = name.rpartition(".")[2]
+            if stage and task.optimizer is not None and task.optimizer.hooks_mention(attribute):
+                raise UserError(
+                    f"a hook of the optimiser uses {name}, which the forward assigns only from stage {stage} on; "
+                    "assign it before the first layer, or in the hook"
+                )
 
     def check() -> str:
+        problems = []
         with GENERATOR_LOCK, startup_phase("checking the stages against the whole model"):
-            problems = [model.check([0, *accumulate(counts[:-1])]) for counts in partitions]
+            for counts in partitions:
+                first_blocks = [0, *accumulate(counts[:-1])]
+                problems.append(model.check(first_blocks))
         return next(filter(None, problems), "")
 
     if model.recipe.checks:
         if collectives is None:
             problem = check()
         else:
-            is_leader = collectives.is_leader and not collectives.joined_late
-            problem = collectives.broadcast_from_zero(attempt(check) if is_leader else None)
-        model.recipe.plan.evaluation_error = problem or model.recipe.plan.evaluation_error
+            outcome = None
+            if collectives.is_leader and not collectives.joined_late:
+                outcome = attempt(check)
+            problem = collectives.broadcast_from_zero(outcome)
+        if problem:
+            model.recipe.plan.evaluation_error = problem
     validates = task.val is not None and (settings.validate_every or settings.evaluate)
     if validates or task.evaluation.test is not None:
         check_evaluates(model, stages=len(partitions[0]))

@@ -5,6 +5,7 @@ Skipping may take longer than --timeout. So the ranks that read the stream skip 
 
 from __future__ import annotations
 
+from pathlib import Path
 from time import monotonic
 from typing import Any
 
@@ -29,9 +30,13 @@ LOG_EVERY_S = 30.0
 def stream_bookmark(train: Split, position: DataPosition) -> Any:
     """Return the stream's last bookmark before `position` as JSON; None if it has none that can be stored."""
     reader: StreamReader | None = getattr(train, "reader", None)
-    mark = reader.bookmark(*position) if isinstance(reader, StreamReader) else None
+    if not isinstance(reader, StreamReader):
+        return None
+    bookmark = reader.bookmark(*position)
+    if bookmark is None:
+        return None
     try:
-        return None if mark is None else encode(mark, strict=True)
+        return encode(bookmark, strict=True)
     except TypeError as error:
         logger.warning(f"warning: the stream's state_dict: {error}, so a resume reads the stream again")
         return None
@@ -42,31 +47,37 @@ def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None
 
     A pipeline that joins a running job goes to the position of the newest checkpoint, and no other waits for it.
     """
-    reader, world = getattr(task.train, "reader", None), collectives.world
+    reader = getattr(task.train, "reader", None)
+    world = collectives.world
     if not isinstance(reader, StreamReader):
         return
     if plan.settings.saves_state and world.stage == 0:
         reader.keep_bookmarks()
-    trains = plan.resume is not None and plan.step_schedule.start < plan.step_schedule.total_batches
-    if not (trains or collectives.joined_late):
+    resumes_training = plan.resume is not None and plan.step_schedule.start < plan.step_schedule.total_batches
+    if not (resumes_training or collectives.joined_late):
         return
     reads_targets = task.criterion.uneven or not isinstance(task.criterion, WeightedMean)
-    reads = world.stage == 0 or (world.is_last_stage and reads_targets)
-    position, mark = _stored_position(plan, newest=collectives.joined_late) if reads else (START_OF_DATA, None)
-    if mark is not None and not reader.restore(Bookmark(*decode(mark))):
-        logger.warning("warning: other samples than before follow the stream's stored state, so it is read again")
+    reads_stream = world.stage == 0 or (world.is_last_stage and reads_targets)
+    position = START_OF_DATA
+    bookmark = None
+    if reads_stream:
+        position, bookmark = _stored_position(plan, newest=collectives.joined_late)
+    if bookmark is not None:
+        is_restored = reader.restore(Bookmark(*decode(bookmark)))
+        if not is_restored:
+            logger.warning("warning: other samples than before follow the stream's stored state, so it is read again")
     log_at = 0.0
     while True:
-        left = reader.skip(*position, seconds=min(SLICE_S, world.timeout_s / 4))
+        samples_left = reader.skip(*position, seconds=min(SLICE_S, world.timeout_s / 4))
         report_progress()
-        if left and monotonic() >= log_at:
-            logger.info(f"skipping to sample {position.samples} of the stream: {left} are left")
+        if samples_left and monotonic() >= log_at:
+            logger.info(f"skipping to sample {position.samples} of the stream: {samples_left} are left")
             log_at = monotonic() + LOG_EVERY_S
         if collectives.joined_late:
-            total = sum(gather_values(left, world.pipeline_group()))
+            total_left = sum(gather_values(samples_left, world.pipeline_group()))
         else:
-            total = collectives.sum_over_all({"left": float(left)})["left"]
-        if not total:
+            total_left = collectives.sum_over_all({"left": float(samples_left)})["left"]
+        if not total_left:
             return
 
 
@@ -74,9 +85,14 @@ def _stored_position(plan: RunPlan, *, newest: bool) -> tuple[DataPosition, Any]
     """Return the position and the bookmark of the resumed checkpoint, or of the job's `newest` one."""
     from pipeline.checkpointing import dcp  # slow to import
 
-    own = find_latest(plan.settings.checkpoint) if newest and plan.settings.checkpoint is not None else None
-    directory = own or (None if plan.resume is None else plan.resume.folder)
-    values = None if directory is None else attempt(lambda: dcp.read_values(directory))
-    if values is None or isinstance(values, UserError) or "position" not in values:  # it may have been rotated away
+    directory: str | Path | None = None
+    if newest and plan.settings.checkpoint is not None:
+        directory = find_latest(plan.settings.checkpoint)
+    if directory is None and plan.resume is not None:
+        directory = plan.resume.folder
+    if directory is None:
+        return plan.position, None
+    values = attempt(lambda: dcp.read_values(directory))
+    if isinstance(values, UserError) or "position" not in values:  # it may have been rotated away
         return plan.position, None
     return DataPosition(**values["position"]), values.get("stream")
