@@ -21,22 +21,28 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 def max_logit_bytes(settings: ComputeConfig, device: torch.device) -> float:
     """Return the size from which the logits of the start-up's example are chunked, before memory is estimated."""
-    if settings.chunked_loss != "auto":
-        return 0 if settings.chunked_loss == "on" else math.inf
-    return device_memory(device) / 2
+    if settings.chunked_loss == "on":
+        return 0
+    if settings.chunked_loss == "auto":
+        return device_memory(device) / 2
+    return math.inf
 
 
 def choose_chunked_loss(settings: ComputeConfig, model: LayeredModel, *, is_short: bool = False) -> bool:
     """Chunk the loss if the option says so, or leaves it open and memory `is_short`; return whether it is chunked."""
-    is_given = settings.chunked_loss == "on"
-    has_begun = isinstance(model, CutModel) and model.recipe.head.path is not None
+    is_requested = settings.chunked_loss == "on"
+    is_chunked_already = isinstance(model, CutModel) and model.recipe.head.path is not None
     is_needed = is_short and settings.chunked_loss == "auto" and _has_embeddings(model)
-    if not (is_given or has_begun or is_needed):
+    if not (is_requested or is_chunked_already or is_needed):
         return False
-    obstacle = model.recipe.chunk_loss() if isinstance(model, CutModel) else f"{model.name} is given as blocks"
+    if isinstance(model, CutModel):
+        obstacle = model.recipe.chunk_loss()
+    else:
+        obstacle = f"{model.name} is given as blocks"
     if obstacle is None:
-        logger.info("the head and the loss are computed in chunks" + ("" if is_given else ", since memory is short"))
-    elif is_given:
+        reason = "" if is_requested else ", since memory is short"
+        logger.info(f"the head and the loss are computed in chunks{reason}")
+    elif is_requested:
         logger.warning(f"warning: --chunked-loss has no effect, and the logits stay whole: {obstacle}")
     return obstacle is None
 
@@ -46,7 +52,8 @@ def chunk_loss_if_short(settings: Settings, memory: MemoryModel, collectives: Co
     model = memory.task.model
     if settings.chunked_loss != "auto" or not isinstance(model, CutModel) or not _has_embeddings(model):
         return
-    if memory.ask_leader(collectives, lambda: memory.is_short(settings)) and model.recipe.head.path is None:
+    is_short = memory.ask_leader(collectives, lambda: memory.is_short(settings))
+    if is_short and model.recipe.head.path is None:
         with GENERATOR_LOCK:
             choose_chunked_loss(settings, model, is_short=True)
         memory.forget_sizes()
@@ -54,5 +61,6 @@ def chunk_loss_if_short(settings: Settings, memory: MemoryModel, collectives: Co
 
 def _has_embeddings(model: LayeredModel) -> bool:
     """Whether this may be a language model; the logits of a classifier are too small to matter."""
-    modules = model.recipe.template.modules() if isinstance(model, CutModel) else ()
-    return any(isinstance(each, nn.Embedding) for each in modules)
+    if not isinstance(model, CutModel):
+        return False
+    return any(isinstance(module, nn.Embedding) for module in model.recipe.template.modules())

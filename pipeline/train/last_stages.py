@@ -40,14 +40,18 @@ class StaticLastStages:
 
     def collect(self, pipelines: Sequence[int], *, everywhere: bool) -> list[Any] | None:
         """Return what these pipelines offer, on all of them or on the first; [] elsewhere, None if one was lost."""
-        world, values = self._collectives.world, []
+        world = self._collectives.world
         if len(pipelines) == 1:
             return [self._offered]
-        with world.waiting("predictions", [world.last_rank_of(each) for each in pipelines]):
+        receiver = None if everywhere else pipelines[0]
+        last_ranks = [world.last_rank_of(pipeline) for pipeline in pipelines]
+        values = []
+        with world.waiting("predictions", last_ranks):
             for source in pipelines:
-                receiver = None if everywhere else pipelines[0]
                 values.append(transfer(self._offered, self._collectives.last_row(), source=source, receiver=receiver))
-        return values if everywhere or world.pipeline == pipelines[0] else []
+        if everywhere or world.pipeline == receiver:
+            return values
+        return []
 
 
 class ElasticLastStages:
@@ -68,16 +72,16 @@ class ElasticLastStages:
         self._group.p2p.serve(STREAM, lambda peer, request: boundary.pack(self._offered, STREAM))
 
     def collect(self, pipelines: Sequence[int], *, everywhere: bool) -> list[Any] | None:
-        own = self._group.pipeline
-        if not everywhere and own != pipelines[0]:
+        this_pipeline = self._group.pipeline
+        if not everywhere and this_pipeline != pipelines[0]:
             return []
-        others = [each for each in pipelines if each != own]
+        peers = [pipeline for pipeline in pipelines if pipeline != this_pipeline]
         try:
-            replies = self._group.p2p.ask([(each, ()) for each in others], STREAM)
+            replies = self._group.p2p.ask([(pipeline, ()) for pipeline in peers], STREAM)
         except GroupBroken:
             return None
-        values = {each: boundary.unpack(tuple(reply or ())) for each, reply in zip(others, replies, strict=True)}
-        return [values.get(each, self._offered) for each in pipelines]
+        values = {pipeline: boundary.unpack(tuple(reply or ())) for pipeline, reply in zip(peers, replies, strict=True)}
+        return [values.get(pipeline, self._offered) for pipeline in pipelines]
 
 
 def last_stages(collectives: Collectives) -> StaticLastStages | ElasticLastStages:
@@ -90,9 +94,12 @@ def last_stages(collectives: Collectives) -> StaticLastStages | ElasticLastStage
 
 def transfer(value: Any, group: dist.ProcessGroup | None, *, source: int, receiver: int | None = None) -> Any:
     """Send the nested host tensors of group rank `source` to `receiver`, or to all; other ranks keep their `value`."""
-    if group is None or source == receiver or (receiver is not None and group.rank() not in (source, receiver)):
+    if group is None or source == receiver:
         return value
-    root, sends = dist.get_global_rank(group, source), group.rank() == source
+    if receiver is not None and group.rank() not in (source, receiver):
+        return value
+    root = dist.get_global_rank(group, source)
+    sends = group.rank() == source
 
     def move(tensor: torch.Tensor) -> torch.Tensor:
         if receiver is None:
@@ -104,9 +111,11 @@ def transfer(value: Any, group: dist.ProcessGroup | None, *, source: int, receiv
         return tensor
 
     if sends:
-        data = torch.frombuffer(bytearray().join(packing.pack(boundary.pack(value, STREAM))), dtype=torch.uint8)
+        payload = bytearray().join(packing.pack(boundary.pack(value, STREAM)))
+        data = torch.frombuffer(payload, dtype=torch.uint8)
         move(torch.tensor([len(data)], device="cpu"))
         move(data)
         return value
     size = int(move(torch.tensor([0], device="cpu")))
-    return boundary.unpack(tuple(packing.unpack(move(torch.empty(size, dtype=torch.uint8, device="cpu")))))
+    tensors = packing.unpack(move(torch.empty(size, dtype=torch.uint8, device="cpu")))
+    return boundary.unpack(tuple(tensors))

@@ -26,18 +26,17 @@ def check_weights(settings: Settings, task: Task, *, elsewhere: bool = False) ->
     directory, _, warnings = select_checkpoint(settings)
     for warning in warnings:
         logger.warning(f"warning: {warning}")
-    given = settings.init if directory is None else directory
-    if given is None:
+    path = settings.init if directory is None else directory
+    if path is None:
         return
-    if elsewhere and not Path(given).exists():
-        logger.info(
-            f"{'--init' if directory is None else '--resume'} {given}: not checked, since this host has no such path"
-        )
+    if elsewhere and not Path(path).exists():
+        flag = "--init" if directory is None else "--resume"
+        logger.info(f"{flag} {path}: not checked, since this host has no such path")
     elif directory is not None:
-        resume = find_resume_state(directory, settings, samples=None if settings.evaluate else task.train.size)
+        samples = None if settings.evaluate else task.train.size
+        resume = find_resume_state(directory, settings, samples=samples)
         logger.info(f"a run would resume from {resume.folder} after {resume.updates} updates")
     else:
-        _, line = check_initial_weights(
-            task.model, open_source(given, task.model.config), partial=settings.init_partial
-        )
+        source = open_source(path, task.model.config)
+        _, line = check_initial_weights(task.model, source, partial=settings.init_partial)
         logger.info(f"a run would take {line}")

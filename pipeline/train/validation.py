@@ -23,17 +23,23 @@ def validation_hooks(inputs: MicrobatchFeed | None, targets: MicrobatchFeed | No
         hooks.inputs = InputSupply(iter(inputs))
     if targets is not None:
         supply = InputSupply(iter(targets))
-        hooks.targets = lambda number: (tuple(t.to(device, non_blocking=True) for t in supply(number)), None)
+
+        def targets_on_device(number: int) -> tuple[tuple[torch.Tensor, ...], None]:
+            tensors = tuple(tensor.to(device, non_blocking=True) for tensor in supply(number))
+            return tensors, None
+
+        hooks.targets = targets_on_device
     return hooks
 
 
 def run_validation(executor: Executor, transport: Transport, program: Program, hooks: Hooks) -> dict[str, float]:
     """Run `program` with `hooks` in place of the training hooks; return the criterion's sums on the last stage."""
-    training, executor.hooks = executor.hooks, hooks
+    training_hooks = executor.hooks
+    executor.hooks = hooks
     with transport.unlimited():
         sums = executor.evaluate(program)
         transport.flush()
-    executor.hooks = training
+    executor.hooks = training_hooks
     return sums
 
 
@@ -47,19 +53,22 @@ def run_interruptible_validation(
     give_up: Callable[[], bool],
 ) -> dict[str, float] | None:
     """Like `run_validation` over `batches` batches, but return None as soon as `give_up()`, which all stages call."""
-    size, complete = PART_BATCHES * spec.workers, True
+    part_size = PART_BATCHES * spec.workers
+    complete = True
 
     def parts() -> Iterator[Program]:
         nonlocal complete
-        for first in range(0, batches, size):
+        for first in range(0, batches, part_size):
             if first and give_up():
                 complete = False
                 return
-            yield forward_only(spec, executor.position, range(first, min(first + size, batches)))
+            end = min(first + part_size, batches)
+            yield forward_only(spec, executor.position, range(first, end))
             transport.flush()
 
-    training, executor.hooks = executor.hooks, hooks
+    training_hooks = executor.hooks
+    executor.hooks = hooks
     with transport.unlimited():
         sums = executor.evaluate_parts(parts())
-    executor.hooks = training
+    executor.hooks = training_hooks
     return sums if complete else None
