@@ -39,17 +39,17 @@ def run_threads(settings: Settings, task: Task, world: World, train_rank: TrainR
     torch.set_num_threads(1)
     placement = world.placement
     worlds = [_world_of(world, rank) for rank in range(placement.size)]
-    transports = [
-        transport
-        for pipeline in range(placement.num_pipelines)
-        for transport in local_transports(
+    # A schedule that is still to be chosen may be a V, with two stages per worker.
+    stages_per_worker = 2 if task.chooses_schedule else settings.num_stages_per_worker
+    transports: list[Transport] = []
+    for pipeline in range(placement.num_pipelines):
+        transports += local_transports(
             placement.depths[pipeline],
             pipeline=pipeline,
-            stages_per_worker=2 if task.chooses_schedule else settings.num_stages_per_worker,
+            stages_per_worker=stages_per_worker,
             timeout_s=world.timeout_s,
-            devices=[each.device for each in worlds if each.pipeline == pipeline],
+            devices=[worker.device for worker in worlds if worker.pipeline == pipeline],
         )
-    ]
 
     def work(rank: int) -> None:
         if worlds[rank].device.type == "cuda":  # every thread has its own current device
@@ -75,7 +75,8 @@ def run_in_threads(works: Sequence[Callable[[], None]], *, cause_s: float = CAUS
             error = raised
         with changed:
             ended += 1
-            errors.extend([] if error is None else [error])
+            if error is not None:
+                errors.append(error)
             changed.notify_all()
 
     for work in works:
@@ -89,7 +90,10 @@ def run_in_threads(works: Sequence[Callable[[], None]], *, cause_s: float = CAUS
 
 def root_cause(errors: Sequence[BaseException]) -> BaseException:
     """Return the first error that is not secondary, else the first of all."""
-    return next((error for error in errors if not is_secondary_error(error)), errors[0])
+    for error in errors:
+        if not is_secondary_error(error):
+            return error
+    return errors[0]
 
 
 def is_secondary_error(error: BaseException) -> bool:
