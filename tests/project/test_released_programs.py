@@ -3,6 +3,8 @@
 import ast
 import json
 import os
+import re
+import runpy
 import subprocess
 import sys
 from dataclasses import replace
@@ -11,15 +13,23 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+import transformers
 from PIL import Image
 from safetensors.torch import load_file
 
 from pipeline.cli import parse_resnet
 from tests.conftest import ROOT, thorough
 from tests.helpers.threaded_jobs import train_here, train_in_threads
-from tests.helpers.tiny_task import losses, tiny_settings, tiny_task
+from tests.helpers.tiny_task import losses, tiny_settings, tiny_task, without_plots
+from tests.integration.test_api_examples import (
+    assert_classifies_colours,
+    assert_export_confirmed,
+    save_tiny,
+    tiny_gpt2,
+    validation_losses,
+)
 
-RELEASES = ("caf1492", "1cac1df")
+RELEASES = ("caf1492", "1cac1df", "7a7ab9a0")
 PROGRAMS = ("train_resnet.py", "train_bert.py", "device_list.py", "datasets", "examples")
 
 
@@ -107,6 +117,65 @@ def test_the_own_model_data_schedule_and_synchroniser_of_the_second_release_lear
     job(programs["1cac1df"], 4, "train_resnet.py", *words, *options.split(), "--out", tmp_path / "out")
     curve = losses(tmp_path)
     assert np.mean(curve[-20:]) < 0.8 * np.mean(curve[:5])
+
+
+@pytest.fixture
+def run_example(programs, tmp_path, monkeypatch, capsys):
+    """Return a function that runs an example of release 7a7ab9a0 in this process, and returns its output."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("pipeline.api.options.default_argv", lambda: sys.argv[1:])
+    (tmp_path / "text.txt").write_text("The cat saw a small bird today .\n" * 50)
+
+    def run(name, flags):
+        script = str(programs["7a7ab9a0"] / "examples" / f"{name}.py")
+        monkeypatch.setattr("sys.argv", [script, "--device", "cpu", *flags.split()])
+        with without_plots():
+            runpy.run_path(script, run_name="__main__")
+        return capsys.readouterr().out
+
+    return run
+
+
+@pytest.mark.parametrize("name", ["finetune_gpt2", "finetune_lora", "finetune_qlora"])
+def test_a_released_example_tunes_a_language_model(run_example, name, tmp_path):
+    save_tiny(tmp_path, tiny_gpt2())
+    output = run_example(name, "--text text.txt --pretrained tiny --length 8 --learning-rate 0.02 --epochs 2")
+    assert validation_losses(output)[-1] < 2.65  # from ln 16 = 2.77
+    if name == "finetune_qlora":
+        assert len(load_file("tuned-qlora/adapter_model.safetensors")) == 16
+    else:
+        assert_export_confirmed(output)
+
+
+def test_the_released_t5_example_learns_to_restore_a_sentence(run_example, tmp_path):
+    sizes = {"vocab_size": 16, "d_model": 32, "d_kv": 8, "d_ff": 48, "num_layers": 1, "num_heads": 2}
+    config = transformers.T5Config(decoder_start_token_id=0, **sizes)
+    save_tiny(tmp_path, transformers.T5ForConditionalGeneration(config))
+    output = run_example("finetune_t5", "--text text.txt --pretrained tiny --learning-rate 0.01 --epochs 4")
+    assert "-> The cat saw a small bird" in output
+
+
+def test_the_released_image_example_learns_colours(run_example, tmp_path):
+    for colour in ("red", "green", "blue"):
+        (tmp_path / "images" / colour).mkdir(parents=True)
+        for number in range(8):
+            Image.new("RGB", (16, 16), colour).save(tmp_path / "images" / colour / f"{number}.png")
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = transformers.ViTConfig(image_size=16, patch_size=8, **sizes)
+    transformers.ViTForImageClassification(config).save_pretrained("tiny")
+    transformers.ViTImageProcessor(size={"height": 16, "width": 16}).save_pretrained("tiny")
+    run_example("finetune_images", "--images images --pretrained tiny --batch-size 11 --learning-rate 0.01 --epochs 10")
+    assert_classifies_colours(tmp_path)
+
+
+def test_the_released_unet_example_denoises(run_example):
+    assert validation_losses(run_example("train_unet", "--max-steps 12"))[-1] < 0.1  # the noise's variance is 0.25
+
+
+@thorough
+def test_the_released_own_loop_example_learns(run_example):
+    output = run_example("own_loop", "--epochs 2")
+    assert float(re.findall(r"validation loss ([\d.]+)", output)[-1]) < 1.8  # from ln 10 = 2.3
 
 
 def test_the_seeding_functions_of_the_first_release_give_the_same_numbers():

@@ -12,6 +12,11 @@ PyTorch. Every run leaves a folder RELEASE/NAME beside this script:
     result.safetensors    the weights that the release reached when it resumed from there, after `END` updates
     out/, metrics.jsonl, trace/, profile.json, results.json      of the runs that ask for them
 
+The runs of lora_script.py leave other files:
+
+    checkpoint-4/, result.safetensors, trainer_state.json      a Trainer's checkpoint, and how that run ended
+    job.key, tmp/         the key and the TMPDIR of a job with --replan whose launcher has received SIGTERM
+
 3f12d12/short_batch holds checkpoints of `fit` and `Pipeline`; tests/unit/api/test_run_length.py describes their runs.
 3f12d12/profile/levels.json is what `fit(measure=...)` wrote of `levels` in tests/unit/api/test_start_up.py.
 """
@@ -22,9 +27,12 @@ import argparse
 import json
 import os
 import shutil
+import signal
+import socket
 import subprocess
 import sys
 import tempfile
+import time
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -49,6 +57,7 @@ BERT = (
 )
 OWN = ("train_resnet.py", *f"--model examples/own.py:net --dataset examples/own.py:spirals {COMMON}".split())
 USER_SCRIPT = "user_script.py"
+LORA_SCRIPT = "lora_script.py"
 SGD = "--optimizer sgd --learning-rate 0.05 --momentum 0.9"
 TWO_STAGES, TWO_REPLICAS = "--placement local_2x1 --partition 1,2", "--placement local_1x2 --pipeline gpipe"
 OUTPUTS = "--out out --metrics metrics.jsonl"
@@ -88,7 +97,10 @@ TRAININGS = {
             kind: Run("--placement local_2x1", script=(USER_SCRIPT, kind)) for kind in ("fit", "loop", "stream", "lora")
         },
     },
+    "7a7ab9a0": {"lora": Run("--placement local_2x1", script=(USER_SCRIPT, "lora"))},
 }
+LORA_RUNS = {"7a7ab9a0": ("trainer_with_dropout", "stopped_fit", "stopped_trainer")}
+LORA_FLAGS = "--placement 2x1 --microbatches 2"
 PROFILED = ("python3", *BERT, "--placement", "local_2x1", "--pipeline", "gpipe")
 COMPARED = "python3 train_resnet.py --placement 1x2 --emulate 1,2 --batch-size 8"
 # Name -> (the one file that is kept, the words behind `heturun` that write it).
@@ -103,6 +115,7 @@ OTHERS = {
         ),
     },
     "3f12d12": {"profile": ("profile.json", ["profile", "-w", "2", "--out", "profile.json", "--", *PROFILED])},
+    "7a7ab9a0": {"profile": ("profile.json", ["profile", "-w", "2", "--out", "profile.json", "--", *PROFILED])},
 }
 KEPT = ("checkpoint", "result.safetensors", "metrics.jsonl", "out/summary.json", "out/trace.json", "trace")
 
@@ -113,6 +126,7 @@ def check_out(release: str, folder: Path) -> None:
     archive = subprocess.run(["git", "archive", release], cwd=HERE.parents[1], check=True, stdout=subprocess.PIPE)
     subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
     shutil.copy(HERE / USER_SCRIPT, folder)
+    shutil.copy(HERE / LORA_SCRIPT, folder)
 
 
 def make_environment(checkout: Path, folder: Path) -> Path:
@@ -133,13 +147,49 @@ class Release:
         if found.returncode == 0:
             sys.exit(f"{python} has heturun installed; give an environment with only its dependencies")
 
-    def heturun(self, *words: str) -> None:
+    def start(self, *words: str, **variables: str) -> subprocess.Popen[bytes]:
         environment = {name: value for name, value in os.environ.items() if name != "VIRTUAL_ENV"} | {
             "PATH": f"{self.python.parent}{os.pathsep}{os.environ['PATH']}",
             "PYTHONPATH": str(self.checkout),
             "OMP_NUM_THREADS": "1",
         }
-        subprocess.run([self.python, "-m", "heturun", *words], cwd=self.checkout, env=environment, check=True)
+        return subprocess.Popen([self.python, "-m", "heturun", *words], cwd=self.checkout, env=environment | variables)
+
+    def heturun(self, *words: str, **variables: str) -> None:
+        if status := self.start(*words, **variables).wait():
+            sys.exit(f"heturun {' '.join(words)} exited with status {status}")
+
+    def save_trainer(self, kind: str, target: Path) -> None:
+        """Run a Trainer to its end, and keep its first checkpoint, its adapter and its log."""
+        self.heturun("-w", "2", "--launcher", "local", "python3", LORA_SCRIPT, kind, HETURUN_ARGS=LORA_FLAGS)
+        shutil.move(self.checkout / f"out/checkpoint-{STOP}", target)
+        shutil.move(self.checkout / "out/checkpoint-12/trainer_state.json", target)
+        shutil.move(self.checkout / "tuned/adapter_model.safetensors", target / "result.safetensors")
+        (target / f"checkpoint-{STOP}/README.md").unlink(missing_ok=True)  # peft's empty model card
+        shutil.rmtree(self.checkout / "out")
+
+    def stop_job(self, kind: str, target: Path) -> None:
+        """Stop a job with --replan by SIGTERM to its launcher, and keep its key and its host's state."""
+        steps = self.checkout / "steps.txt"
+        steps.write_text("")
+        hold = self.checkout / "hold"
+        hold.touch()
+        with socket.create_server(("127.0.0.1", 0)) as unused:
+            port = unused.getsockname()[1]
+        words = f"-w 2 --replan --listen {port} --key-file job.key python3 {LORA_SCRIPT} {kind}"
+        with tempfile.TemporaryDirectory() as temporary:
+            launcher = self.start(*words.split(), TMPDIR=temporary, HETURUN_ARGS=LORA_FLAGS)
+            while launcher.poll() is None and str(STOP) not in steps.read_text().split():
+                time.sleep(0.1)
+            launcher.terminate()
+            time.sleep(1)  # for the request to reach the workers
+            hold.unlink()
+            if launcher.wait() != 128 + signal.SIGTERM:
+                sys.exit(f"heturun {words} exited with status {launcher.returncode}")
+            (stored_job,) = Path(temporary).glob("*/job.json")
+            shutil.copytree(stored_job.parent, target / "tmp" / stored_job.parent.name)
+        shutil.move(self.checkout / "job.key", target)
+        shutil.rmtree(self.checkout / "out", ignore_errors=True)
 
     def train(self, run: Run, target: Path) -> None:
         command = [*run.script, *run.options.split()]
@@ -164,20 +214,27 @@ def main() -> None:
     parser.add_argument("--python", type=Path, help="of an environment with the dependencies and without heturun")
     parser.add_argument("--only", nargs="+", metavar="NAME", help="the runs to make (default: all)")
     arguments = parser.parse_args()
-    trainings, others = TRAININGS[arguments.release], OTHERS[arguments.release]
-    if unknown := set(arguments.only or ()) - {*trainings, *others}:
-        parser.error(f"--only {' '.join(sorted(unknown))}: choose from {', '.join([*trainings, *others])}")
+    trainings = TRAININGS[arguments.release]
+    others = OTHERS[arguments.release]
+    lora_runs = LORA_RUNS.get(arguments.release, ())
+    names = [*trainings, *others, *lora_runs]
+    if unknown := set(arguments.only or ()) - set(names):
+        parser.error(f"--only {' '.join(sorted(unknown))}: choose from {', '.join(names)}")
     with tempfile.TemporaryDirectory() as scratch:
         checkout = Path(scratch, "release")
         check_out(arguments.release, checkout)
         python = arguments.python or make_environment(checkout, Path(scratch, "environment"))
         release = Release(checkout, python.absolute())
-        for name in arguments.only or [*trainings, *others]:
+        for name in arguments.only or names:
             target = HERE / arguments.release / name
             shutil.rmtree(target, ignore_errors=True)
             target.mkdir(parents=True)
             if name in trainings:
                 release.train(trainings[name], target)
+            elif name.startswith("stopped_"):
+                release.stop_job(name.removeprefix("stopped_"), target)
+            elif name in lora_runs:
+                release.save_trainer(name, target)
             else:
                 file, words = others[name]
                 release.heturun(*words)

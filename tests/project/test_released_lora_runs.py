@@ -1,0 +1,59 @@
+"""A Trainer's checkpoint and the snapshots of stopped jobs, which 7a7ab9a0 wrote on two stages, resume on one."""
+
+import json
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from safetensors.torch import load_file
+from torch.testing import assert_close
+
+from pipeline.core.attempt import VARIABLE, Attempt
+from pipeline.core.extra_arguments import ATTEMPT, HOST_DIRECTORY
+from tests.helpers.snapshot_hosts import Hosts
+from tests.helpers.tiny_task import without_plots
+from tests.releases import lora_script
+from tests.releases.stopped_jobs import RELEASE, stopped_job
+
+pytest.importorskip("transformers", minversion="5.27")
+
+
+@pytest.fixture(autouse=True)
+def in_two_microbatches(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HETURUN_ARGS", "--microbatches 2")
+
+
+def steps_made():
+    return [int(step) for step in Path("steps.txt").read_text().split()]
+
+
+def logged(directory, name):
+    history = json.loads(Path(directory, "trainer_state.json").read_text())["log_history"]
+    return {entry["step"]: entry[name] for entry in history if name in entry}
+
+
+def test_a_trainer_s_checkpoint_resumes_to_the_adapter_and_the_log_of_its_release():
+    run = RELEASE / "trainer_with_dropout"
+    shutil.copytree(run / "checkpoint-4", "out/checkpoint-4")
+    lora_script.main("trainer_with_dropout", checkpoint=True)
+    assert steps_made() == list(range(5, 13))
+    assert_close(load_file("tuned/adapter_model.safetensors"), load_file(run / "result.safetensors"), rtol=0, atol=1e-5)
+    for name in ("loss", "eval_loss", "learning_rate"):
+        assert len(logged(run, name)) == 12
+        assert logged("out/checkpoint-12", name) == pytest.approx(logged(run, name), abs=1e-5)
+
+
+@pytest.mark.parametrize("kind", ["fit", "trainer"])
+def test_a_stopped_job_s_snapshot_resumes_on_another_host_to_the_adapter_of_a_plain_loop(kind, tmp_path, monkeypatch):
+    with stopped_job(kind, tmp_path) as job, closing(Hosts(tmp_path, "ab")) as hosts, without_plots():
+        shutil.copytree(job.state / "snapshots", hosts["a"].store.directory)
+        assert hosts.keeper.prepare(2)
+        monkeypatch.setenv(HOST_DIRECTORY, str(hosts["b"].directory))
+        monkeypatch.setenv(ATTEMPT, "2")
+        monkeypatch.setenv(VARIABLE, Attempt(number=2, job=1, first_pipelines=1).to_json())
+        lora_script.main(kind)
+    assert lora_script.STOP <= job.step < lora_script.END
+    assert steps_made()[0] in (job.step, job.step + 1)  # a validation that the signal has prevented comes first
+    assert_close(load_file("tuned/adapter_model.safetensors"), lora_script.plain_adapter(kind), rtol=0, atol=1e-5)

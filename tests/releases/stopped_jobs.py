@@ -1,0 +1,52 @@
+"""Put a job with --replan that release 7a7ab9a0 has stopped where that release would have left it on this host."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+RELEASE = Path(__file__).parent / "7a7ab9a0"
+
+
+class StoppedJob(NamedTuple):
+    """The job `HETURUN_ARGS='--placement 2x1 --microbatches 2' heturun -w 2 --replan python3 lora_script.py KIND`.
+
+    Attributes:
+        state: its host's state directory, whose parent is the job's TMPDIR.
+        step: that of its snapshot.
+    """
+
+    key_file: Path
+    state: Path
+    step: int
+
+
+@contextmanager
+def stopped_job(kind: str, directory: Path) -> Iterator[StoppedJob]:
+    """Copy the job of `kind`, "fit" or "trainer", to `directory`, with the permissions that git does not keep."""
+    fixture = RELEASE / f"stopped_{kind}"
+    (stored_state,) = (fixture / "tmp").iterdir()
+    job_name = stored_state.name.split(".")[2]
+    state = directory / "tmp" / f"heturun.{os.getuid()}.{job_name}.{socket.gethostname()}.1"
+    shutil.copytree(stored_state, state)
+    state.chmod(0o700)
+    (state / "job.key").chmod(0o600)
+    key_file = Path(shutil.copy(fixture / "job.key", directory))
+    key_file.chmod(0o600)
+    (values,) = state.glob("snapshots/attempt-*/part-0.values")
+    step = json.loads(values.read_text())["step"]
+
+    # A launcher calls the stored members, whose addresses may be anybody's by now. This port refuses the call.
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        port = reserved.getsockname()[1]
+        job = json.loads((state / "job.json").read_text())
+        job.update(members=[f"127.0.0.1:{port}"], port=port)
+        (state / "job.json").write_text(json.dumps(job))
+        yield StoppedJob(key_file, state, step)
