@@ -57,20 +57,27 @@ def join_job(options: Options, *, amp_source: str = "keyword") -> World:
         UserError: the options disagree with the processes that were started.
     """
     report_uncaught_errors()
-    me, settings, directory = _identity(), options.settings, _script_directory()
+    identity = _identity()
+    settings = options.settings
+    directory = _script_directory()
     attempt = current_attempt(os.environ)
     if attempt is None or not attempt.is_relaunch:  # else the launcher's layout replaces the script's
-        _check_placement(options, me, directory)
-    if me.launcher == "heturun":
+        _check_placement(options, identity, directory)
+    if identity.launcher == "heturun":
         _check_started_for(options, started_for(os.environ))
-    has_default = me.size > 1 and (directory / DEFAULT_FILE).is_file()
-    spec = settings.placement or (None if has_default else f"1x{me.size}")
+    has_default_file = identity.size > 1 and (directory / DEFAULT_FILE).is_file()
+    if settings.placement:
+        spec = settings.placement
+    elif has_default_file:
+        spec = None  # `join_world` reads the file
+    else:
+        spec = f"1x{identity.size}"
     world = join_world(spec, timeout_s=deadline(settings), directory=directory)
     world.amp_source = "flag" if "amp" in options.flags else amp_source
-    world.counts_runs = me.launcher != "nobody"
+    world.counts_runs = identity.launcher != "nobody"
     world.earlier_runs = next(_RUNS) if world.counts_runs else 0
     _check_may_run_again(settings, world)
-    if me.launcher != "nobody" and not world.earlier_runs:
+    if identity.launcher != "nobody" and not world.earlier_runs:
         take_over()
     if world.size > 1:
         use_threads(world)
@@ -81,8 +88,8 @@ def join_job(options: Options, *, amp_source: str = "keyword") -> World:
 
 def _check_may_run_again(settings: Settings, world: World) -> None:
     """Refuse a second run that needs heturun's coordinator, which has ended with the first."""
-    synchronises = settings.is_elastic_on(world.num_pipelines)
-    if world.earlier_runs and world.launcher == "heturun" and (synchronises or world.identity.threads):
+    is_elastic = settings.is_elastic_on(world.num_pipelines)
+    if world.earlier_runs and world.launcher == "heturun" and (is_elastic or world.identity.threads):
         cause = "--launcher threads" if world.identity.threads else f"--sync {settings.synchroniser}"
         raise UserError(f"a job with {cause} trains once; start another job for the next run, with init= or resume=")
 
@@ -97,11 +104,16 @@ def _identity() -> RankInfo:
 
 
 def _script_directory() -> Path:
-    return Path(getattr(sys.modules.get("__main__"), "__file__", None) or "notebook").parent
+    script = getattr(sys.modules.get("__main__"), "__file__", None)
+    return Path(script or "notebook").parent
 
 
 def _check_placement(options: Options, me: RankInfo, directory: Path) -> None:
-    wanted = options.keywords.get("placement") if me.launcher == "heturun" else options.settings.placement
+    """Raise `UserError` if the script asks for another layout than the one that was started."""
+    if me.launcher == "heturun":  # it has read the flags, so only a keyword argument can disagree
+        wanted = options.keywords.get("placement")
+    else:
+        wanted = options.settings.placement
     if wanted is None or wanted == started_for(os.environ).get("placement"):
         return
     if wanted == "auto":
@@ -124,15 +136,21 @@ def _check_started_for(options: Options, started: Mapping[str, Any]) -> None:
     """Raise `UserError` if the synchroniser or its servers are not those that the launcher has read from the flags."""
     if not started:
         return
-    settings, keywords = options.settings, options.keywords
-    by_keyword = chosen(keywords.get)
-    names_one = by_keyword != ALLREDUCE or bool(SYNC_FIELDS & keywords.keys())
-    wanted = {"sync": by_keyword if names_one else None}
-    wanted |= {name: keywords.get(name) for name in ("server_replicas", "min_replicas")}
+    settings = options.settings
+    keywords = options.keywords
+    keyword_sync = chosen(keywords.get)
+    has_sync_keyword = keyword_sync != ALLREDUCE or bool(SYNC_FIELDS & keywords.keys())
+    wanted = {
+        "sync": keyword_sync if has_sync_keyword else None,
+        "server_replicas": keywords.get("server_replicas"),
+        "min_replicas": keywords.get("min_replicas"),
+    }
     for name, value in wanted.items():
         actual = settings.synchroniser if name == "sync" else getattr(settings, name)
         if value is not None and value != started[name]:
-            switch = f"{option(value)}, or " if name == "sync" and keywords.get(value) is True else ""
+            switch = ""
+            if name == "sync" and keywords.get(value) is True:  # as in preduce=True
+                switch = f"{option(value)}, or "
             raise UserError(
                 f"a keyword argument asks for {option(name)} {value}, but heturun, which cannot see keyword arguments, "
                 f"has started the job for {option(name)} {started[name]}; give {switch}{option(name)} {value} "
