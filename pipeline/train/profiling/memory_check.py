@@ -49,16 +49,21 @@ def log_memory_estimate(plan: RunPlan, memory: MemoryModel, *, profile: ProfileC
     Raises:
         UserError: the workers on this host need more than it has.
     """
-    settings, world = plan.settings, memory.world
-    if (sizes := _measured(profile)) is not None:
-        by = f"as measured in {settings.profile}"
-    elif (sizes := memory.sizes(settings)) is not None:
-        by = "by the shapes of tensors"
-    else:
-        sizes, by = _weights(memory, settings), "without activations, which only heturun profile can tell of this model"
-    found = _estimate(plan, memory, sizes)
-    table = memory_table(found, snapshot_bytes(plan, memory, found), world.places if plan.unequal else ())
-    logger.info(f"memory per stage, above that of an idle process, {by}:\n{table}")
+    settings = plan.settings
+    world = memory.world
+    sizes = _measured(profile)
+    basis = f"as measured in {settings.profile}"
+    if sizes is None:
+        sizes = memory.sizes(settings)
+        basis = "by the shapes of tensors"
+    if sizes is None:
+        sizes = _weights(memory, settings)
+        basis = "without activations, which only heturun profile can tell of this model"
+    estimates = _estimate(plan, memory, sizes)
+    snapshots = snapshot_bytes(plan, memory, estimates)
+    places = world.places if plan.unequal else ()
+    table = memory_table(estimates, snapshots, places)
+    logger.info(f"memory per stage, above that of an idle process, {basis}:\n{table}")
     if world.device.type == "cpu":
         logger.info(
             f"on a host with room for it, workers take up to {FRAGMENTATION_HEADROOM:g} times as much, which is faster"
@@ -66,26 +71,34 @@ def log_memory_estimate(plan: RunPlan, memory: MemoryModel, *, profile: ProfileC
     if elsewhere:
         logger.info(f"whether {world.host} has so much is not known here; heturun plan checks that, from a profile")
     else:
-        check_fits(found, world, refuses=not settings.no_memory_check)
+        check_fits(estimates, world, refuses=not settings.no_memory_check)
 
 
 def check_memory(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -> None:
     """Raise `UserError` if the run is known not to fit in memory; warn if that is only likely."""
-    settings, world = plan.settings, memory.world
+    settings = plan.settings
+    world = memory.world
     sizes = attempt(lambda: _measured(profile))
     if settings.batch_sizes:
-        own = settings.of_pipeline(world.pipeline)
-        is_profiled = own.batch_size * settings.num_microbatches == settings.batch_size * own.num_microbatches
-        sizes, settings = sizes if is_profiled else None, own  # the profile is of the largest batch's micro-batches
+        local = settings.of_pipeline(world.pipeline)
+        # The profile is of the largest batch's micro-batches, and this pipeline's may have another size.
+        is_profiled = local.batch_size * settings.num_microbatches == settings.batch_size * local.num_microbatches
+        if not is_profiled:
+            sizes = None
+        settings = local
     if sizes is None or isinstance(sizes, UserError):  # a mismatched profile is reported elsewhere
-        found = _check_unmeasured(replace(plan, settings=settings), memory)
+        estimates = _check_unmeasured(replace(plan, settings=settings), memory)
     else:
-        found = _estimate(plan, memory, sizes)
-        check_fits(found, world, refuses=not settings.no_memory_check)
-    if _is_scarce(found, world) and give_back_freed_memory() and world.places[world.rank] == _local_workers(world)[0]:
+        estimates = _estimate(plan, memory, sizes)
+        check_fits(estimates, world, refuses=not settings.no_memory_check)
+    if not _is_scarce(estimates, world):
+        return
+    gives_back = give_back_freed_memory()
+    if gives_back and world.places[world.rank] == _local_workers(world)[0]:  # one warning per host
+        needed = human_bytes(_host_total(estimates, world), binary=True)
+        available = human_bytes(host_memory(), binary=True)
         logger.warning(
-            f"memory is scarce on {world.host}: workers need about "
-            f"{human_bytes(_host_total(found, world), binary=True)} of {human_bytes(host_memory(), binary=True)}, "
+            f"memory is scarce on {world.host}: workers need about {needed} of {available}, "
             f"and give back what they free, which can halve their speed; for more room, {REMEDY}",
             extra=STDOUT,
         )
@@ -95,8 +108,12 @@ def _estimate(
     plan: RunPlan, memory: MemoryModel, sizes: Sizes, optimizer: OptimizerMemory | None = None
 ) -> list[WorkerMemory]:
     """Return the memory of every rank; if all pipelines are alike, of one pipeline's workers, which repeat."""
-    pipelines = [(plan.spec_of(each), counts) for each, counts in enumerate(plan.unequal)] or [(plan.spec, plan.counts)]
-    return [worker for each in pipelines for worker in memory.estimate(plan.settings, *each, sizes, optimizer)]
+    if not plan.unequal:
+        return memory.estimate(plan.settings, plan.spec, plan.counts, sizes, optimizer)
+    estimates = []
+    for pipeline, counts in enumerate(plan.unequal):
+        estimates += memory.estimate(plan.settings, plan.spec_of(pipeline), counts, sizes, optimizer)
+    return estimates
 
 
 def _check_unmeasured(plan: RunPlan, memory: MemoryModel) -> list[WorkerMemory]:
@@ -104,22 +121,26 @@ def _check_unmeasured(plan: RunPlan, memory: MemoryModel) -> list[WorkerMemory]:
 
     Shapes give what plain CPU kernels save; GPU kernels and the compiler may save far less, as in attention.
     """
-    settings, world = plan.settings, memory.world
+    settings = plan.settings
+    world = memory.world
     estimate = partial(_estimate, plan, memory)
-    for optimizer in (GENEROUS, None):
+    for optimizer in (GENEROUS, None):  # None has the optimiser measured, which takes longer
         at_most = estimate(memory.guess(settings), optimizer)
         if not _shortage(at_most, world) and not _is_scarce(at_most, world):
             return at_most
     at_least = estimate(_weights(memory, settings))
     check_fits(at_least, world, refuses=not settings.no_memory_check)
-    sizes = None if _shortage(at_least, world) and settings.no_memory_check else memory.sizes(settings)
+    if _shortage(at_least, world) and settings.no_memory_check:  # `check_fits` has warned already
+        return at_least
+    sizes = memory.sizes(settings)
     if sizes is None:
         return at_least
-    found = estimate(sizes)
-    if shortage := _shortage(found, world, error=SHAPE_ESTIMATE_ERROR):
+    estimates = estimate(sizes)
+    shortage = _shortage(estimates, world, error=SHAPE_ESTIMATE_ERROR)
+    if shortage:
         is_sure = world.device.type == "cpu" and not settings.compile
         _report(shortage, "by the shapes of tensors ", refuses=is_sure and not settings.no_memory_check)
-    return found
+    return estimates
 
 
 def _weights(memory: MemoryModel, settings: Settings) -> Sizes:
@@ -137,7 +158,9 @@ def _local_workers(world: World) -> list[Place]:
 
 
 def _host_total(found: Sequence[WorkerMemory], world: World) -> int:
-    return sum(found[world.rank_of(each.pipeline, each.stage) % len(found)].total for each in _local_workers(world))
+    """Return the bytes that this host's workers need, given the result of `_estimate`."""
+    ranks = [world.rank_of(place.pipeline, place.stage) for place in _local_workers(world)]
+    return sum(found[rank % len(found)].total for rank in ranks)
 
 
 def _measured(profile: ProfileCache) -> Sizes | None:
@@ -156,27 +179,45 @@ def snapshot_bytes(plan: RunPlan, memory: MemoryModel, found: Sequence[WorkerMem
     """
     from pipeline.checkpointing.background import MEMORY_SHARE  # slow to import
 
-    settings, world, model = plan.settings, memory.world, memory.task.model
+    settings = plan.settings
+    world = memory.world
+    model = memory.task.model
     if not settings.saves_state or world.device.type != "cpu":
         return []
-    by_reference = (
-        settings.init or (isinstance(model, CutModel) and model.recipe.stored)
-    ) and not settings.self_contained
-    copies = OptimizerMemory(memory.optimizer(settings).state + bool(by_reference))  # and the trained weights
-    states = _estimate(plan, memory, _weights(memory, settings), copies)
-    sizes = [each.optimiser + (0 if by_reference else each.weights) for each in states]
-    return sizes if sum(sizes) <= MEMORY_SHARE * (host_memory() - _host_total(found, world)) else []
+    has_source = settings.init or (isinstance(model, CutModel) and model.recipe.stored)
+    by_reference = has_source and not settings.self_contained
+    copies = memory.optimizer(settings).state
+    if by_reference:  # only the trained weights are stored, which count as one more copy in the optimiser's state
+        copies += 1
+    workers = _estimate(plan, memory, _weights(memory, settings), OptimizerMemory(copies))
+    if by_reference:
+        sizes = [worker.optimiser for worker in workers]
+    else:
+        sizes = [worker.optimiser + worker.weights for worker in workers]
+    free_bytes = host_memory() - _host_total(found, world)
+    return sizes if sum(sizes) <= MEMORY_SHARE * free_bytes else []
 
 
 def memory_table(found: Sequence[WorkerMemory], snapshots: Sequence[int] = (), places: Sequence[Place] = ()) -> str:
     """Format a table with a column per use, and a row per worker: of one pipeline, or at the `places` of several."""
-    names = [f"{each.stage}/{each.pipeline}" for each in places] or [str(worker) for worker in range(len(found))]
-    rows: list[tuple[str, ...]] = [
-        ("stage/pipeline" if places else "stage", *COLUMNS, *(["checkpoint"] if snapshots else []), "total")
-    ]
+    if places:
+        header = ["stage/pipeline", *COLUMNS]
+        names = [f"{place.stage}/{place.pipeline}" for place in places]
+    else:
+        header = ["stage", *COLUMNS]
+        names = [str(worker) for worker in range(len(found))]
+    if snapshots:
+        header.append("checkpoint")
+    header.append("total")
+
+    rows = [tuple(header)]
     for worker, memory in enumerate(found):
-        sizes = [*(getattr(memory, name) for name in COLUMNS), *snapshots[worker : worker + 1]]
-        rows.append((names[worker], *(human_bytes(each, binary=True) for each in (*sizes, sum(sizes)))))
+        sizes = [getattr(memory, name) for name in COLUMNS]
+        if worker < len(snapshots):
+            sizes.append(snapshots[worker])
+        sizes.append(sum(sizes))
+        cells = [human_bytes(size, binary=True) for size in sizes]
+        rows.append((names[worker], *cells))
     return numeric_table(rows)
 
 
@@ -188,10 +229,12 @@ def check_fits(found: Sequence[WorkerMemory], world: World, *, refuses: bool = T
     shortage = _shortage(found, world)
     if not shortage:
         return
-    if world.device.type != "cuda" or _shortage([replace(each, communication=0) for each in found], world):
-        _report(shortage, "", refuses=refuses)
-    else:
-        _report(shortage, "with its communication buffers ", refuses=False)
+    if world.device.type == "cuda":
+        without_buffers = [replace(worker, communication=0) for worker in found]
+        if not _shortage(without_buffers, world):
+            _report(shortage, "with its communication buffers ", refuses=False)
+            return
+    _report(shortage, "", refuses=refuses)
 
 
 def _report(shortage: str, condition: str, *, refuses: bool) -> None:
@@ -202,14 +245,18 @@ def _report(shortage: str, condition: str, *, refuses: bool) -> None:
 
 def _shortage(found: Sequence[WorkerMemory], world: World, *, error: float = 0.0) -> str:
     """Return an error message if the need exceeds the memory by more than the fraction `error`, else ""."""
-    stage = world.stage
     if world.device.type == "cuda":
-        needed, available = found[world.rank % len(found)].total, device_memory(world.device)
-        what, where = f"stage {stage} needs", f"{torch.cuda.get_device_name(world.device)} of {world.host}"
+        needed = found[world.rank % len(found)].total
+        available = device_memory(world.device)
+        who_needs = f"stage {world.stage} needs"
+        device_name = f"{torch.cuda.get_device_name(world.device)} of {world.host}"
     else:
-        needed, available = _host_total(found, world), host_memory()
-        what, where = f"{len(_local_workers(world))} worker(s) need", world.host
+        needed = _host_total(found, world)
+        available = host_memory()
+        who_needs = f"{len(_local_workers(world))} worker(s) need"
+        device_name = world.host
     if needed <= available * (1 + error):
         return ""
-    need, have = human_bytes(needed, binary=True), human_bytes(available, binary=True)
-    return f"{what} about {need} of memory, and {where} has {have}; {REMEDY}"
+    needed_text = human_bytes(needed, binary=True)
+    available_text = human_bytes(available, binary=True)
+    return f"{who_needs} about {needed_text} of memory, and {device_name} has {available_text}; {REMEDY}"

@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from math import inf, lcm
+from math import ceil, inf, lcm
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -72,24 +72,33 @@ class DeviceMemory(NamedTuple):
 
 def device_memory(device: torch.device) -> int:
     """Return the total bytes of a GPU, or of this host."""
-    return torch.cuda.get_device_properties(device).total_memory if device.type == "cuda" else host_memory()
+    if device.type == "cuda":
+        total_bytes: int = torch.cuda.get_device_properties(device).total_memory
+        return total_bytes
+    return host_memory()
 
 
 def num_moments(settings: SyncConfig) -> int:
     """Return the number of state values per weight of the optimiser that the settings name."""
     if momentum_before_compression(settings):  # the synchroniser keeps it in the optimiser's place
         return int(settings.momentum > 0)
-    return max_momenta(build_optimizer(make_optimizer_factory(settings), [nn.Parameter(torch.zeros(1))]))
+    optimizer = build_optimizer(make_optimizer_factory(settings), [nn.Parameter(torch.zeros(1))])
+    return max_momenta(optimizer)
 
 
 def named_optimizer_state(settings: SyncConfig) -> float:
-    """Return that optimiser's state in copies of the trained weights, where no model is at hand to measure it on."""
-    return num_moments(settings) / (2 if settings.optimizer == "adamw8bit" else 1)  # its bytes, of 16-bit weights
+    """Return the state of --optimizer in copies of the trained weights, where no model is at hand to measure it on."""
+    moments = num_moments(settings)
+    if settings.optimizer == "adamw8bit":  # an 8-bit moment is half the size of a 16-bit weight
+        return moments / 2
+    return float(moments)
 
 
 def separate_pipelines(settings: Settings, world: World) -> Sequence[int | None]:
     """Return the pipelines that have a partition of their own, or [None] if all have the same."""
-    return range(world.num_pipelines) if are_unequal(settings.partition, world.placement.depths) else [None]
+    if are_unequal(settings.partition, world.placement.depths):
+        return range(world.num_pipelines)
+    return [None]
 
 
 class MemoryModel:
@@ -103,9 +112,14 @@ class MemoryModel:
     """
 
     def __init__(self, task: Task, world: World, *, elsewhere: bool = False) -> None:
-        self.task, self.world = task, world
-        own, on_gpu = inf if elsewhere else device_memory(world.device), world.device.type == "cuda"
-        self.devices = [DeviceMemory(str(n) if on_gpu else each.host, own) for n, each in enumerate(world.places)]
+        self.task = task
+        self.world = world
+        local_bytes = inf if elsewhere else device_memory(world.device)
+        on_gpu = world.device.type == "cuda"
+        self.devices: list[DeviceMemory] = []
+        for rank, place in enumerate(world.places):
+            name = str(rank) if on_gpu else place.host  # CPU workers share their host's memory
+            self.devices.append(DeviceMemory(name, local_bytes))
         self._is_gathered = world.size == 1
         self._optimizer: OptimizerMemory | None = None
         self.forget_sizes()
@@ -116,36 +130,49 @@ class MemoryModel:
         self._probe: SizeProbe | None = None
 
     def _gather(self, collectives: Collectives) -> None:
+        """Send every rank's device to the leader, once."""
         collectives.connect()
-        if not self._is_gathered and not collectives.joined_late:
-            world, self._is_gathered = self.world, True
-            name = f"{world.host} {world.device if world.shares_gpu else world.rank}"
-            name = name if world.device.type == "cuda" else world.host
-            for rank, *device in collectives.gather_to_zero([world.rank, name, device_memory(world.device)]) or ():
-                self.devices[rank] = DeviceMemory(*device)
+        if self._is_gathered or collectives.joined_late:
+            return
+        self._is_gathered = True
+        world = self.world
+        if world.device.type != "cuda":
+            local_name = world.host
+        elif world.shares_gpu:
+            local_name = f"{world.host} {world.device}"
+        else:
+            local_name = f"{world.host} {world.rank}"
+        reports = collectives.gather_to_zero([world.rank, local_name, device_memory(world.device)])
+        for rank, name, nbytes in reports or ():
+            self.devices[rank] = DeviceMemory(name, nbytes)
 
     def ask_leader(self, collectives: Collectives | None, question: Callable[[], Any]) -> Any:
         """Return the leader's answer, as JSON, once it knows all devices; without `collectives`, this rank's."""
         if collectives is None:
             return question()
         self._gather(collectives)
-        is_leader = collectives.is_leader and not collectives.joined_late
-        return collectives.broadcast_from_zero(attempt(question) if is_leader else None)
+        answer = None
+        if collectives.is_leader and not collectives.joined_late:
+            answer = attempt(question)
+        return collectives.broadcast_from_zero(answer)
 
     # --- what the task needs
 
     def samples(self, settings: Settings) -> int:
         """Return the size of the largest micro-batch."""
-        return -(-(self.task.own_batch_size or settings.batch_size) // settings.num_microbatches)
+        batch_size = self.task.own_batch_size or settings.batch_size
+        return ceil(batch_size / settings.num_microbatches)
 
     def guess(self, settings: Settings) -> Sizes:
         """Return the exact sizes of the weights, and a generous guess of the activations; nothing is run."""
-        model, samples = self.task.model, self.samples(settings)
+        model = self.task.model
+        samples = self.samples(settings)
         with GENERATOR_LOCK:
-            if isinstance(model, CutModel):  # the guess is made for the first sample
-                samples = max(
-                    samples, samples * model.recipe.batches.longest // max(1, count_elements(model.sample(1)))
-                )
+            if isinstance(model, CutModel):
+                # The guess is made for the first sample, so a longer one counts as several.
+                longest_elements = model.recipe.batches.longest
+                first_elements = max(1, count_elements(model.sample(1)))
+                samples = max(samples, samples * longest_elements // first_elements)
             return Sizes(guessed_sizes(model, batch=samples), tied_size(model))
 
     def sizes(self, settings: Settings) -> Sizes | None:
@@ -156,16 +183,20 @@ class MemoryModel:
         samples = self.samples(settings)
         if samples not in self._sizes:
             with GENERATOR_LOCK:
-                found = attempt(lambda: self._measure(samples, AMP[settings.amp]))
-            self._sizes[samples] = None if isinstance(found, UserError) else found
+                measured = attempt(lambda: self._measure(samples, AMP[settings.amp]))
+            self._sizes[samples] = None if isinstance(measured, UserError) else measured
         return self._sizes[samples]
 
     def _measure(self, samples: int, autocast: torch.dtype | None) -> Sizes | None:
         model = self.task.model
-        if not isinstance(model, CutModel):  # whose tape has values, which fake tensors lack
+        if not isinstance(model, CutModel):  # a cut model's tape needs values, which fake tensors lack
             by_shapes = partial(block_sizes, model, batch=samples, autocast=autocast)
-            costs = by_shapes(loss=self.task.first_loss(samples, torch.device("cpu"))) or by_shapes()
-            return None if costs is None else Sizes(costs, tied_size(model))
+            costs = by_shapes(loss=self.task.first_loss(samples, torch.device("cpu")))
+            if not costs:  # the loss may be what cannot run on fake tensors
+                costs = by_shapes()
+            if costs is None:
+                return None
+            return Sizes(costs, tied_size(model))
         blocks = model if model.recipe.plan.is_traced else model.in_blocks()
         if blocks is None:
             return None
@@ -181,9 +212,13 @@ class MemoryModel:
             return OptimizerMemory(num_moments(settings))
         if self._optimizer is None:
             with GENERATOR_LOCK:
-                named, user = _trained_parameters(self.task.model), self.task.optimizer
-                groups = [(self._builder(settings), named)] if user is None else groups_of(user.optimizer)
-                self._optimizer = measure_optimizer(groups, _bytes(each for _, each in named), self.world.device)
+                trained = _trained_parameters(self.task.model)
+                if self.task.optimizer is None:
+                    groups = [(self._builder(settings), trained)]
+                else:
+                    groups = groups_of(self.task.optimizer.optimizer)
+                trained_bytes = _bytes(parameter for _, parameter in trained)
+                self._optimizer = measure_optimizer(groups, trained_bytes, self.world.device)
         return self._optimizer
 
     def _builder(self, settings: Settings) -> Build:
@@ -201,26 +236,37 @@ class MemoryModel:
     ) -> list[WorkerMemory]:
         """Estimate the memory of each worker of a pipeline; by default with the measured optimiser."""
         optimizer = optimizer or self.optimizer(settings)
+        if len(counts) <= 1:  # a model that trains as one block is measured as several
+            counts = [len(sizes.blocks)]
         return [
             estimate_memory(
-                sizes.blocks, counts if len(counts) > 1 else [len(sizes.blocks)], schedule_of(settings.pipeline), spec,
-                worker, moments=optimizer.state, scratch=optimizer.scratch, footprint=self._footprint(settings),
-                tied=sizes.tied, input_bytes=self._input_bytes(settings), recompute=settings.recompute,
+                sizes.blocks,
+                counts,
+                schedule_of(settings.pipeline),
+                spec,
+                worker,
+                moments=optimizer.state,
+                scratch=optimizer.scratch,
+                footprint=self._footprint(settings),
+                tied=sizes.tied,
+                input_bytes=self._input_bytes(settings),
+                recompute=settings.recompute,
             )
             for worker in range(spec.workers)
-        ]  # fmt: skip
+        ]
 
     def _footprint(self, settings: Settings) -> Footprint:
-        pipelines, on_gpu = self.world.num_pipelines, self.world.device.type == "cuda"
-        found = sync_footprint(
+        pipelines = self.world.num_pipelines
+        on_gpu = self.world.device.type == "cuda"
+        footprint = sync_footprint(
             settings, pipelines, moments=num_moments(settings), on_gpu=on_gpu, stages=self.world.num_stages
         )
         if not settings.elastic:
-            return found
+            return footprint
         with GENERATOR_LOCK:  # the synchronisers of elastic jobs hold 16-bit weights in float32
-            trained = [each for _, each in _trained_parameters(self.task.model)]
-        wide = sum(each.numel() * max(4, each.element_size()) for each in trained)
-        return NO_FOOTPRINT.plus(found, wide / max(1, _bytes(trained)))
+            trained = [parameter for _, parameter in _trained_parameters(self.task.model)]
+        widened_bytes = sum(parameter.numel() * max(4, parameter.element_size()) for parameter in trained)
+        return NO_FOOTPRINT.plus(footprint, widened_bytes / max(1, _bytes(trained)))
 
     def _input_bytes(self, settings: Settings) -> int:
         return self.samples(settings) * _bytes(self.task.model.sample(1))
@@ -229,12 +275,21 @@ class MemoryModel:
 
     def is_ample(self, settings: Settings) -> bool:
         """Whether, by a generous guess, every worker has room for the whole model and whole batches."""
-        whole = replace(settings, microbatches=1)
-        blocks, sync, inputs = self.guess(whole).blocks, self._footprint(settings), self._input_bytes(whole)
+        unsplit = replace(settings, microbatches=1)
+        blocks = self.guess(unsplit).blocks
+        footprint = self._footprint(settings)
+        input_bytes = self._input_bytes(unsplit)
         needed = estimate_memory(
-            blocks, [len(blocks)], schedule_of("1f1b"), PipelineSpec(stages=1), 0,
-            moments=GENEROUS.state, scratch=GENEROUS.scratch, footprint=sync, input_bytes=inputs,
-        )  # fmt: skip
+            blocks,
+            [len(blocks)],
+            schedule_of("1f1b"),
+            PipelineSpec(stages=1),
+            0,
+            moments=GENEROUS.state,
+            scratch=GENEROUS.scratch,
+            footprint=footprint,
+            input_bytes=input_bytes,
+        )
         in_flight = 1 if schedule_of(settings.pipeline).flushes else max(self.world.placement.depths)
         return in_flight * needed.total <= AMPLE * min(self._shares())
 
@@ -247,15 +302,23 @@ class MemoryModel:
             counts: the blocks per stage; by default the partition that needs the least.
             pipeline: the one to consider, with its shares of the devices, if each has a partition of its own.
         """
-        sizes, spec = self.sizes(settings), self._spec(settings, pipeline)
+        sizes = self.sizes(settings)
+        spec = self._spec(settings, pipeline)
         if sizes is None or len(sizes.blocks) < spec.stages:
             return None
-        found = self.estimate(settings, spec, counts or counts_of(self.stage_loads(settings, sizes, pipeline)), sizes)
-        needed, available = Counter[str](), defaultdict[str, float](float)
+        if not counts:
+            counts = counts_of(self.stage_loads(settings, sizes, pipeline))
+        estimates = self.estimate(settings, spec, counts, sizes)
+        needed = Counter[str]()
+        available = defaultdict[str, float](float)
         for place, device, share in zip(self.world.places, self.devices, self._shares(), strict=True):
-            if pipeline in (None, place.pipeline):
-                needed[device.name] += found[place.stage].total
-                available[device.name] = device.nbytes if pipeline is None else available[device.name] + share
+            if pipeline not in (None, place.pipeline):
+                continue
+            needed[device.name] += estimates[place.stage].total
+            if pipeline is None:
+                available[device.name] = device.nbytes
+            else:
+                available[device.name] += share
         return max(needed[name] / available[name] for name in needed)
 
     def is_short(self, settings: Settings) -> bool:
@@ -264,31 +327,49 @@ class MemoryModel:
             return False
         if settings.chooses_microbatches:
             settings = replace(settings, microbatches=settings.smallest_batch_size)
-        loads = (self.load(settings, None, each) for each in separate_pipelines(settings, self.world))
-        return any((load or 0.0) > MAX_LOAD for load in loads)
+        for pipeline in separate_pipelines(settings, self.world):
+            load = self.load(settings, None, pipeline)
+            if load is not None and load > MAX_LOAD:
+                return True
+        return False
 
     def stage_loads(self, settings: Settings, sizes: Sizes, pipeline: int | None = None) -> Floats:
         """Return (stage, i, j) bounds of the share of its memory that a stage of the blocks i to j - 1 needs."""
-        spec, optimizer = self._spec(settings, pipeline), self.optimizer(settings)
+        spec = self._spec(settings, pipeline)
+        optimizer = self.optimizer(settings)
         strategy = replace(strategy_of(settings), footprint=self._footprint(settings))
         if spec.stages_per_worker > 1:  # the bounds are those of one stage per worker
             strategy = replace(strategy, schedule="1f1b", stages_per_worker=1)
         problem = Problem(
-            kinds=(DeviceKind(name="", costs={strategy.microbatches: tuple(sizes.blocks)}),), devices=(),
-            strategies=(strategy,), moments=optimizer.state, scratch=optimizer.scratch, tied=tuple(sizes.tied),
-            input_bytes=self._input_bytes(settings) * strategy.microbatches, recompute=settings.recompute,
-        )  # fmt: skip
+            kinds=(DeviceKind(name="", costs={strategy.microbatches: tuple(sizes.blocks)}),),
+            devices=(),
+            strategies=(strategy,),
+            moments=optimizer.state,
+            scratch=optimizer.scratch,
+            tied=tuple(sizes.tied),
+            input_bytes=self._input_bytes(settings) * strategy.microbatches,
+            recompute=settings.recompute,
+        )
         needs = CostTables(problem, strategy).needs(spec.stages, replicas=self.world.num_pipelines)
         ranks = slice(None) if pipeline is None else self.world.placement.ranks_of(pipeline)
-        shares = np.array(self._shares())[ranks].reshape(-1, spec.workers).min(0) / spec.stages_per_worker
-        limits = shares[[spec.worker_of(stage) for stage in range(spec.stages)]]
-        loads = needs / np.where(np.isfinite(limits), limits, sys.maxsize)[:, None, None]
-        return np.where(np.tri(len(loads[0]), dtype=bool), inf, loads)
+        rank_bytes = np.array(self._shares())[ranks]
+        worker_bytes = rank_bytes.reshape(-1, spec.workers).min(0)  # the partition must fit every pipeline
+        stage_workers = [spec.worker_of(stage) for stage in range(spec.stages)]
+        limits = worker_bytes[stage_workers] / spec.stages_per_worker
+        # Unknown memory is infinite, which would make all loads 0 and all partitions equal.
+        limits = np.where(np.isfinite(limits), limits, sys.maxsize)
+        loads = needs / limits[:, None, None]
+        has_no_blocks = np.tri(len(loads[0]), dtype=bool)  # j <= i
+        return np.where(has_no_blocks, inf, loads)
 
     def _shares(self) -> list[float]:
         """Return each rank's share of its device's memory, in proportion to its share of the model."""
-        depths, totals = self.world.placement.depths, Counter[str]()
-        parts = [whole // depth for whole in [lcm(*depths)] for depth in depths for _ in range(depth)]
+        depths = self.world.placement.depths
+        model_parts = lcm(*depths)  # so that every rank holds a whole number of them
+        parts = []
+        for depth in depths:
+            parts += [model_parts // depth] * depth
+        totals = Counter[str]()
         for device, part in zip(self.devices, parts, strict=True):
             totals[device.name] += part
         return [device.nbytes * part / totals[device.name] for device, part in zip(self.devices, parts, strict=True)]
@@ -300,10 +381,16 @@ class MemoryModel:
 
 
 def _trained_parameters(model: LayeredModel) -> Named:
-    blocks = zip(model.blocks, model.skeletons, strict=True)
-    named = {block.prefix + name: each for block, module in blocks for name, each in module.named_parameters()}
-    trained = ((name, each) for name, each in named.items() if each.requires_grad and name not in model.ties)
-    return list({id(each): (name, each) for name, each in trained}.values())
+    """Return the named parameters that need gradients; a tied one comes once."""
+    by_name = {}
+    for block, module in zip(model.blocks, model.skeletons, strict=True):
+        for name, parameter in module.named_parameters():
+            by_name[block.prefix + name] = parameter
+    by_id = {}
+    for name, parameter in by_name.items():
+        if parameter.requires_grad and name not in model.ties:
+            by_id[id(parameter)] = (name, parameter)
+    return list(by_id.values())
 
 
 def _bytes(tensors: Iterable[Tensor]) -> int:

@@ -16,10 +16,11 @@ from pipeline.sync.config import GossipConfig, SyncConfig
 from pipeline.sync.decentralized.base import topology_of
 from pipeline.sync.registry import AVERAGING, GOSSIPING, IN_PLACE, SERVED, SYNCHRONISERS, resolve_local_steps
 
-RING_NEIGHBOURS = 2  # neighbours
+RING_NEIGHBOURS = 2  # the footprints in the registry are those of a ring
 NCCL_SCRATCH = Footprint(0, 1, 0)  # gossip receives whole tensors on the GPU; an average, only slices
 OUTER = Footprint(2, 2, 2)  # anchor and momentum, in host memory
-ROUND_VECTORS, OUTCOME_VECTORS = 4, 3  # copies of a fragment while its round runs, and until it is applied
+ROUND_VECTORS = 4  # copies of a fragment while its round runs
+OUTCOME_VECTORS = 3  # and from then until it is applied
 QUASI_GLOBAL = Footprint(2, 3, 2)
 
 
@@ -38,30 +39,45 @@ def sync_footprint(
         return NO_FOOTPRINT
     if settings.streams:
         return IN_PLACE if on_gpu else _streaming_on_host(settings, pipelines, stages)
-    known = SYNCHRONISERS.get(name)
-    found = AVERAGING if known is None else known.footprint
-    if name == "preduce" and (settings.overlap_sync or on_gpu):
-        found = AVERAGING if settings.overlap_sync else IN_PLACE
+    entry = SYNCHRONISERS.get(name)
+    footprint = AVERAGING if entry is None else entry.footprint
+    if name == "preduce" and settings.overlap_sync:
+        footprint = AVERAGING
+    elif name == "preduce" and on_gpu:
+        footprint = IN_PLACE
     if name == "local_sgd" and settings.team > 1:
-        found = AVERAGING
+        footprint = AVERAGING
+
+    averaged_moments = moments if settings.sync_momentum == "average" else 0
     if name in GOSSIPING:
-        found = found.plus(SYNCHRONISERS[name].neighbour, _num_neighbours(settings, pipelines) - RING_NEIGHBOURS)
-    averaged = 1 + moments * (settings.sync_momentum == "average")
-    found = found.plus(NCCL_SCRATCH, averaged * (name in GOSSIPING and _mixes_over_nccl(settings)))
-    found = found.plus(OUTER, settings.outer != "none" and not on_gpu)
-    found = found.plus(QUASI_GLOBAL, settings.sync_momentum == "quasi-global")
-    return found.plus(Footprint(3, 3, 3), moments * (settings.sync_momentum == "average"))  # sent, received, mixed
+        extra_neighbours = _num_neighbours(settings, pipelines) - RING_NEIGHBOURS
+        footprint = footprint.plus(SYNCHRONISERS[name].neighbour, extra_neighbours)
+        if _mixes_over_nccl(settings):
+            footprint = footprint.plus(NCCL_SCRATCH, 1 + averaged_moments)
+    if settings.outer != "none" and not on_gpu:
+        footprint = footprint.plus(OUTER, 1)
+    if settings.sync_momentum == "quasi-global":
+        footprint = footprint.plus(QUASI_GLOBAL, 1)
+    return footprint.plus(Footprint(3, 3, 3), averaged_moments)  # sent, received, mixed
 
 
 def _streaming_on_host(settings: SyncConfig, pipelines: int, stages: int) -> Footprint:
     """Return the outer state, and the vectors of the rounds under way; a fragment may lie within one stage."""
-    fragments, steps = settings.fragments or 1, resolve_local_steps("local_sgd", settings.local_steps)
-    fragment = min(1.0, stages / fragments)
-    is_small = settings.outer == "sparseloco" or settings.compressor not in (None, "none")
-    working = fragment * (ROUND_VECTORS + pipelines * (0.5 if is_small else 1.0))
-    under_way = ceil((settings.overlap_steps or 0) * fragments / steps)
-    finished = OUTCOME_VECTORS * min(1.0, fragment * max(0, under_way - 1))
-    return OUTER.plus(Footprint(finished + working * (under_way > 0), finished + working, 1 + working), 1)
+    fragments = settings.fragments or 1
+    local_steps = resolve_local_steps("local_sgd", settings.local_steps)
+    fragment_share = min(1.0, stages / fragments)  # of a stage's weights
+    is_compressed = settings.outer == "sparseloco" or settings.compressor not in (None, "none")
+    copies_per_message = 0.5 if is_compressed else 1.0
+    working_copies = fragment_share * (ROUND_VECTORS + pipelines * copies_per_message)
+
+    rounds_under_way = ceil((settings.overlap_steps or 0) * fragments / local_steps)
+    finished_rounds = max(0, rounds_under_way - 1)
+    finished_copies = OUTCOME_VECTORS * min(1.0, fragment_share * finished_rounds)
+    while_training = finished_copies
+    if rounds_under_way > 0:
+        while_training += working_copies
+    rounds = Footprint(while_training, finished_copies + working_copies, 1 + working_copies)
+    return OUTER.plus(rounds, 1)
 
 
 def _mixes_over_nccl(settings: SyncConfig) -> bool:
@@ -78,6 +94,8 @@ def _num_neighbours(settings: GossipConfig, pipelines: int) -> float:
         return RING_NEIGHBOURS
     if SYNCHRONISERS[settings.synchroniser].whole_mean and is_uniform(matrices[0]):
         return RING_NEIGHBOURS
-    return max(
-        sum(len(row.keys() - {replica}) for replica, row in enumerate(matrix)) / len(matrix) for matrix in matrices
-    )
+    mean_degrees = []
+    for matrix in matrices:
+        num_edges = sum(len(row.keys() - {replica}) for replica, row in enumerate(matrix))
+        mean_degrees.append(num_edges / len(matrix))
+    return max(mean_degrees)

@@ -67,27 +67,32 @@ def report_workload(plan: RunPlan, memory: MemoryModel, collectives: Collectives
 
 def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, speed: float) -> Workload:
     """Describe the run to the planner; the blocks are measured unless that has been done for the partition."""
-    settings, task, world = plan.settings, memory.task, memory.world
+    settings = plan.settings
+    task = memory.task
+    world = memory.world
     model, costs = _costs(settings, memory, profile)
-    strategy, optimizer, size = strategy_of(settings), memory.optimizer(settings), microbatch_size(settings)
+    strategy = strategy_of(settings)
+    optimizer = memory.optimizer(settings)
+    microbatch_samples = microbatch_size(settings)
     layout = _layout(plan, len(model.blocks))
     footprint = sync_footprint(settings, 2, moments=num_moments(settings), on_gpu=world.device.type == "cuda")
-    users, overhead = Counter(each.name for each in memory.devices), overhead_samples(model, world.device.type)
-    least = task.least_samples
+    workers_per_device = Counter(device.name for device in memory.devices)
+    overhead = overhead_samples(model, world.device.type)
+    least_samples = task.least_samples
     needs_its_size = isinstance(model, CutModel) and model.recipe.example is not model.recipe.batches.example
     if needs_its_size or (plan.schedule.splits_batches and depends_on_batch(task)):
-        least = max(least, size)
+        least_samples = max(least_samples, microbatch_samples)
     return Workload(
         profile=costs,
         speed=0.0 if task.emulated_timing else speed,
         layout=layout,
-        memory_bytes=tuple(each.nbytes / users[each.name] for each in memory.devices),
+        memory_bytes=tuple(device.nbytes / workers_per_device[device.name] for device in memory.devices),
         strategy=replace(strategy, schedule=layout.schedule, footprint=footprint),
         samples=settings.global_batch_size(plan.pipelines) if strategy.shared else settings.nominal_batch_size,
         first_pipelines=len(settings.nominal_batch_sizes or layout.partitions),
         other_schedule=FLUSHED if _may_change_schedule(settings, task) else "",
-        least_samples=least,
-        overhead=0.0 if task.emulated_timing else overhead / (overhead + size),
+        least_samples=least_samples,
+        overhead=0.0 if task.emulated_timing else overhead / (overhead + microbatch_samples),
         moments=optimizer.state,
         scratch=optimizer.scratch,
         input_bytes=sum(tensor.numel() * tensor.element_size() for tensor in model.sample(1)),
@@ -101,24 +106,30 @@ def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, sp
 
 def _costs(settings: Settings, memory: MemoryModel, profile: ProfileCache) -> tuple[LayeredModel, Profile]:
     """Return the model with all its possible cuts, and the costs of those blocks."""
-    task, device = memory.task, memory.world.device
+    task = memory.task
+    device = memory.world.device
     model = task.model
     if isinstance(model, CutModel) and not model.recipe.plan.is_traced:
         model = model.in_blocks() or model
     batch = settings.batch_size if task.emulated_timing else microbatch_size(settings)
-    given = attempt(profile.read)  # a file of another model matters only to the partition, which reports it
-    known = None if isinstance(given, UserError) else given or profile.quick
+    from_file = attempt(profile.read)
+    known = None
+    if not isinstance(from_file, UserError):  # a file of another model matters only to the partition, which reports it
+        known = from_file or profile.quick
     if task.emulated_timing:
         costs = emulated_block_costs(settings, [block.name for block in model.blocks], parts=1)
     elif known is not None and len(known.costs) == len(model.blocks):
-        costs, batch = known.costs, known.conditions.batch
+        costs = known.costs
+        batch = known.conditions.batch
     else:
         with startup_phase("measuring the blocks, to plan other layouts"):
             measured = attempt(lambda: quick_block_costs(settings, replace(task, model=model), device))
         if isinstance(measured, UserError):
             raise UserError(f"--replan must measure the blocks, even with a --partition: {measured}")
         costs = measured
-    sizes = None if memory.is_ample(settings) or not isinstance(model, CutModel) else memory.sizes(settings)
+    sizes = None
+    if not memory.is_ample(settings) and isinstance(model, CutModel):
+        sizes = memory.sizes(settings)
     if sizes is not None and len(sizes.blocks) == len(costs):  # those of the longest samples
         costs = tuple(
             replace(cost, activation_bytes=size.activation_bytes, workspace_bytes=size.workspace_bytes)
@@ -131,13 +142,20 @@ def _costs(settings: Settings, memory: MemoryModel, profile: ProfileCache) -> tu
 
 def _layout(plan: RunPlan, blocks: int) -> Layout:
     """Return the run's layout. A schedule of the user's own is described by the built-in one that is most like it."""
-    settings, schedule, name = plan.settings, plan.schedule, plan.settings.pipeline
-    if is_plugin(name):
-        name = "2bw" if schedule.delayed else FLUSHED if schedule.flushes else "pipedream"
-    sizes = [settings.batch_size_of(each) for each in range(plan.pipelines)]
-    shares = [size // gcd(*sizes) for size in sizes]
+    settings = plan.settings
+    schedule = plan.schedule
+    if not is_plugin(settings.pipeline):
+        name = settings.pipeline
+    elif schedule.delayed:
+        name = "2bw"
+    elif schedule.flushes:
+        name = FLUSHED
+    else:
+        name = "pipedream"
+    batch_sizes = [settings.batch_size_of(pipeline) for pipeline in range(plan.pipelines)]
+    shares = [size // gcd(*batch_sizes) for size in batch_sizes]
     if schedule.splits_batches:
-        shares = [max(1, round(settings.num_microbatches * size / max(sizes))) for size in sizes]
+        shares = [max(1, round(settings.num_microbatches * size / max(batch_sizes))) for size in batch_sizes]
     if settings.synchroniser == "preduce":  # whose last pipeline takes several batches at once
         shares = [max(1, share * settings.nominal_batch_size // settings.batch_size) for share in shares]
     partitions = tuple(counts if sum(counts) == blocks else (blocks,) for counts in plan.partitions)
@@ -148,6 +166,10 @@ def _may_change_schedule(settings: Settings, task: Task) -> bool:
     """Whether the schedule is only a default, and 1F1B can replace it."""
     if settings.task == FIT:
         return task.chooses_schedule and settings.stages_per_worker is None
-    given = {word.partition("=")[0] for word in (*arguments_in(os.environ, USER_ARGS), *sys.argv[1:])}
-    is_default = settings.pipeline == "pipedream" and "--pipeline" not in given and not depends_on_batch(task)
-    return is_default and not isinstance(attempt(lambda: replace(settings, pipeline=FLUSHED)), UserError)
+    arguments = (*arguments_in(os.environ, USER_ARGS), *sys.argv[1:])
+    given_flags = {argument.partition("=")[0] for argument in arguments}
+    is_default = settings.pipeline == "pipedream" and "--pipeline" not in given_flags
+    if not is_default or depends_on_batch(task):
+        return False
+    flushed_settings = attempt(lambda: replace(settings, pipeline=FLUSHED))  # which checks the other options
+    return not isinstance(flushed_settings, UserError)
