@@ -31,7 +31,9 @@ _ALL_RANKS = "all ranks of a pipeline must call it, so branch on is_main only to
 class Call(IntEnum):
     """What a rank is about to do."""
 
-    GENERATE, EXPORT, OTHER = range(3)
+    GENERATE = 0
+    EXPORT = 1
+    OTHER = 2
 
 
 class Generation:
@@ -42,23 +44,34 @@ class Generation:
     """
 
     def __init__(self, model: object, trainer: Worker | None = None, *, for_forward: bool = False) -> None:
-        self._model, self._link = model, None
-        self._device = None if trainer is None or trainer.world.identity.threads else trainer.world.device
-        cut = None if trainer is None else trainer.task.model
-        if trainer is not None and isinstance(cut, CutModel) and (for_forward or hasattr(model, "generate")):
-            self._plan, self._borrowed = cut.recipe.plan, {id(loan.leaf) for loan in trainer.stage.borrowed}
-            self._link = None if trainer.world.pipeline_group() is None else StageLink(trainer.world)
-            if self._link is None and not trainer.world.placement.is_rectangle:
-                trainer.world.barrier(CONNECTING)  # as the deeper pipelines do
+        self._model = model
+        self._link: StageLink | None = None
+        self._device: torch.device | None = None
+        if trainer is None:
+            return
+        world = trainer.world
+        if not world.identity.threads:
+            self._device = world.device
+        cut = trainer.task.model
+        if isinstance(cut, CutModel) and (for_forward or hasattr(model, "generate")):
+            self._plan = cut.recipe.plan
+            self._borrowed = {id(loan.leaf) for loan in trainer.stage.borrowed}
+            if world.pipeline_group() is not None:
+                self._link = StageLink(world)
+            elif not world.placement.is_rectangle:
+                world.barrier(CONNECTING)  # as the deeper pipelines do
             self._patience_s = _patience_s(trainer)
 
     def announce(self, call: Call) -> None:
-        """Tell the pipeline's other ranks of a call other than `generate`, which a rank that is in there must know.
+        """Announce a call other than `generate` to the pipeline's ranks, since one may be waiting in `generate`.
 
         That rank takes part in an export. For any other call it gets an error, and is waited for.
         """
-        while self._link is not None:
-            calls = {each for each, _ in self._link.gather([call, 0])}
+        if self._link is None:
+            return
+        while True:
+            rows = self._link.gather([call, 0])
+            calls = {stage_call for stage_call, _ in rows}
             if Call.GENERATE not in calls or Call.EXPORT in calls:
                 return
 
@@ -80,17 +93,29 @@ class Generation:
             raise UserError(f"{type(model).__name__} has no generate method; give it one, or use a model that has")
         if self._link is not None:
             self._meet(self._link, _fingerprint(args, kwargs), join_export)
-        device = self._device or next((each.device for each in model.parameters()), torch.device("cpu"))
+        device = self._device or next((tensor.device for tensor in model.parameters()), torch.device("cpu"))
         inputs = tensors_in((args, kwargs))
-        own: Any = type(model)  # the class's method, since a caller may have put `pipe.generate` in its place
-        function: Any = method or (partial(own.generate, model) if hasattr(own, "generate") else model.generate)
+        model_class: Any = type(model)
+        function: Any
+        if method:
+            function = method
+        elif hasattr(model_class, "generate"):  # a caller may have put `pipe.generate` in place of the instance's
+            function = partial(model_class.generate, model)
+        else:
+            function = model.generate
         with torch.inference_mode(False), torch.no_grad(), _evaluating(model, self._device):
-            args, kwargs = tree_map_only(Tensor, lambda each: each.to(device, copy=True), (args, kwargs))
+            args, kwargs = tree_map_only(Tensor, lambda tensor: tensor.to(device, copy=True), (args, kwargs))
             call = partial(function, *args, **kwargs)
-            result = Lockstep(model, self._plan, self._link, device, self._borrowed)(call) if self._link else call()
-        return result.to(inputs[0].device) if inputs and isinstance(result, Tensor) else result
+            if self._link is None:
+                result = call()
+            else:
+                result = Lockstep(model, self._plan, self._link, device, self._borrowed)(call)
+        if inputs and isinstance(result, Tensor):
+            return result.to(inputs[0].device)
+        return result
 
     def _meet(self, link: StageLink, fingerprint: int, join_export: Callable[[], object]) -> None:
+        """Wait until all stages have called `generate` with the same arguments, and join their exports meanwhile."""
         while True:
             try:
                 rows = link.gather([Call.GENERATE, fingerprint], timeout_s=self._patience_s)
@@ -115,11 +140,15 @@ def _patience_s(trainer: Worker) -> float:
     The main stage is the one that calls it alone by mistake, so it gives up early. It is also the one that is late for
     a good reason, such as an export, so the others wait for the whole timeout.
     """
-    world, chief = trainer.world, chief_host(trainer.world)
-    if world.stage != min(range(world.num_stages), key=lambda stage: world.row[stage].host != chief):
+    world = trainer.world
+    chief = chief_host(world)
+    stages_on_chief = [stage for stage in range(world.num_stages) if world.row[stage].host == chief]
+    main_stage = min(stages_on_chief, default=0)
+    if world.stage != main_stage:
         return world.timeout_s
     closing_s = CLOSE_S if trainer.settings.report_to else 0.0  # by which the logging rank may leave `fit` later
-    return min(world.timeout_s, max(MIN_PATIENCE_S, world.timeout_s / 10) + closing_s)
+    short_wait_s = max(MIN_PATIENCE_S, world.timeout_s / 10)
+    return min(world.timeout_s, short_wait_s + closing_s)
 
 
 def labelled_prompt(
@@ -131,19 +160,26 @@ def labelled_prompt(
         UserError: the batches of this model or loss are of an unknown form.
     """
     name = getattr(model, "main_input_name", "")
-    batch = {name: args[0] if args else kwargs.get("inputs"), **kwargs}
+    prompt = args[0] if args else kwargs.get("inputs")
+    batch = {name: prompt, **kwargs}
     if loss is not None or not name or not isinstance(batch[name], Tensor):
         raise UserError("pipe.generate came first, and the model is on the meta device; give example=, or train first")
-    batch = {key: each for key, each in batch.items() if isinstance(each, Tensor) and key != "inputs"}
-    tokens = batch.get("input_ids", torch.zeros(len(batch[name]), 2, dtype=torch.int64))
-    batch = {key: torch.cat([each, each]) for key, each in (batch | {"labels": tokens}).items()}
-    return {key: each.repeat(1, 2) if each.shape[1:] == (1,) else each for key, each in batch.items()}  # one to predict
+    batch = {key: value for key, value in batch.items() if isinstance(value, Tensor) and key != "inputs"}
+    placeholder_tokens = torch.zeros(len(batch[name]), 2, dtype=torch.int64)
+    batch["labels"] = batch.get("input_ids", placeholder_tokens)
+    example = {}
+    for key, tensor in batch.items():
+        doubled = torch.cat([tensor, tensor])
+        if doubled.shape[1:] == (1,):  # the loss needs a second token to predict
+            doubled = doubled.repeat(1, 2)
+        example[key] = doubled
+    return example
 
 
 def _fingerprint(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
     """Return a checksum of the tensors and numbers in a call. Other objects, such as a streamer, may differ."""
     values = [*args, *(kwargs[name] for name in sorted(kwargs))]
-    numbers = torch.tensor([each for each in values if isinstance(each, int | float)], dtype=torch.float64)
+    numbers = torch.tensor([value for value in values if isinstance(value, int | float)], dtype=torch.float64)
     return checksum([numbers, *tensors_in(values)])
 
 

@@ -23,15 +23,15 @@ def set_up_module(model: nn.Module, device: torch.device) -> Iterator[ExitStack]
     However the run ends, the module then has its modes, devices and gradients again, and every weight that is not
     released has memory of its own.
     """
-    tensors = [(name, each) for name, each in held_tensors(model) if not (each.is_meta or is_lazy(each))]
-    devices = {name: each.device for name, each in tensors}
-    addresses = {None, *(_address(each) for _, each in tensors if not each.requires_grad)}
-    gradients = [(each, each.grad) for _, each in tensors if each.is_leaf and each.grad is not None]
+    tensors = [(name, tensor) for name, tensor in held_tensors(model) if not (tensor.is_meta or is_lazy(tensor))]
+    devices = {name: tensor.device for name, tensor in tensors}
+    frozen_addresses = {None, *(_address(tensor) for _, tensor in tensors if not tensor.requires_grad)}
+    gradients = [(tensor, tensor.grad) for _, tensor in tensors if tensor.is_leaf and tensor.grad is not None]
     with training_mode(model), keeping_views(model.parameters()), ExitStack() as stack:
         for parameter, gradient in gradients:
             parameter.grad = None
             stack.callback(_put_gradient, parameter, gradient)
-        stack.callback(_move_back, model, devices, addresses)
+        stack.callback(_move_back, model, devices, frozen_addresses)
         redirect_dispatch_hooks(model, device, stack)
         yield stack
 
@@ -40,21 +40,35 @@ def redirect_dispatch_hooks(model: nn.Module, device: torch.device, undo: ExitSt
     """Make the hooks of accelerate's `device_map` send inputs to `device`, where the stage has all of its layers."""
     for module in model.modules():
         outer = vars(module).get("_hf_hook")
-        for hook in getattr(outer, "hooks", [outer]):
+        for hook in getattr(outer, "hooks", [outer]):  # a SequentialHook has several
             if getattr(hook, "execution_device", None) is not None:
                 undo.callback(setattr, hook, "execution_device", hook.execution_device)
                 hook.execution_device = device
 
 
 def _move_back(model: nn.Module, devices: dict[str, torch.device], addresses: set[int | None]) -> None:
-    usual = next(iter(devices.values()), torch.device("cpu"))
+    """Return tensors to their `devices`, and copy parameters out of the stage's flat buffers.
+
+    Args:
+        addresses: those of the frozen tensors before the run. A tensor that is still there needs no copy.
+    """
+    model_device = next(iter(devices.values()), torch.device("cpu"))
     for name, tensor in held_tensors(model):
-        if not (tensor.is_meta or is_lazy(tensor)) and tensor.is_leaf and type(tensor.data) is torch.Tensor:
-            device = devices.get(name, usual if isinstance(tensor, nn.Parameter) or tensor.is_cuda else tensor.device)
-            has_moved = isinstance(tensor, nn.Parameter) and _address(tensor) not in addresses
-            in_a_buffer = has_moved and tensor.untyped_storage().nbytes() > tensor.nbytes
-            if in_a_buffer or tensor.device != device:
-                tensor.data = tensor.data.to(device, copy=True)
+        if tensor.is_meta or is_lazy(tensor):
+            continue
+        if not tensor.is_leaf or type(tensor.data) is not torch.Tensor:
+            continue
+        is_parameter = isinstance(tensor, nn.Parameter)
+        if name in devices:
+            device = devices[name]
+        elif is_parameter or tensor.is_cuda:  # it got its value during the run
+            device = model_device
+        else:
+            device = tensor.device
+        has_moved = is_parameter and _address(tensor) not in addresses
+        in_a_buffer = has_moved and tensor.untyped_storage().nbytes() > tensor.nbytes
+        if in_a_buffer or tensor.device != device:
+            tensor.data = tensor.data.to(device, copy=True)
     move_attached(model)
 
 
@@ -66,7 +80,7 @@ def _address(tensor: torch.Tensor) -> int | None:
 
 
 def _put_gradient(parameter: torch.Tensor, gradient: torch.Tensor) -> None:
-    if not parameter.is_meta and (parameter.device, parameter.shape) == (gradient.device, gradient.shape):
+    if not parameter.is_meta and parameter.device == gradient.device and parameter.shape == gradient.shape:
         parameter.grad = gradient
 
 
@@ -76,8 +90,9 @@ def replaced(owner: object, **values: Any) -> Iterator[None]:
     attributes = vars(owner)
     with ExitStack() as undo:
         for name in values:
-            undo.callback(
-                *((attributes.__setitem__, name, attributes[name]) if name in attributes else (attributes.pop, name))
-            )
+            if name in attributes:
+                undo.callback(attributes.__setitem__, name, attributes[name])
+            else:
+                undo.callback(attributes.pop, name)
         attributes.update(values)
         yield

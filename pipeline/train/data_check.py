@@ -31,7 +31,8 @@ logger = get_logger(__name__)
 StoredFingerprint = list[Any]  # a `DataFingerprint` for each tensor of a sample; None where it is not repeatable
 
 COMPARED_LABELS = 100  # per split
-STORED_SAMPLES, STORED_STREAM_SAMPLES = 32, 16  # in a checkpoint's fingerprint
+STORED_SAMPLES = 32  # in a checkpoint's fingerprint
+STORED_STREAM_SAMPLES = 16
 TOLERANCE = 1e-4  # of fractional labels, which two hosts may compute with different rounding
 _REMEDY = (
     "all ranks need the same samples in the same order: copy the same files to every host, and in a data set of your "
@@ -59,23 +60,31 @@ class DataFingerprint(NamedTuple):
 
 def fingerprint(split: Split | None) -> DataFingerprint:
     """Return the fingerprint of a split; a missing split has no samples."""
-    return _summarise(0, ()) if split is None else _summarise(split.size, _compared_labels(split))
+    if split is None:
+        return _summarise(0, ())
+    return _summarise(split.size, _compared_labels(split))
 
 
 def _compared_labels(split: Split) -> Iterator[tuple[int, Tensor]]:
     targets = split.targets
     read = targets.compared if isinstance(targets, Comparable) else lambda index: targets[0, index]
-    for index in _compared_indices(min(split.size, COMPARED_LABELS) if is_stream(split) else split.size):
+    size = split.size
+    if is_stream(split):  # it is read in order, so only its start is compared
+        size = min(size, COMPARED_LABELS)
+    for index in _compared_indices(size):
         try:
             labels = read_sample(partial(read, index), partial("sample {}".format, index))
         except UserError:  # a damaged sample is reported by the stage that needs it
-            labels = ()
-        yield from ((index, label) for label in labels)
+            continue
+        for label in labels:
+            yield index, label
 
 
 def _summarise(size: int, tensors: Iterable[tuple[int, Tensor]]) -> DataFingerprint:
     """Return the fingerprint of tensors, each with the index of its sample. Checkpoints store the result."""
-    digest, checksum, magnitude = hashlib.sha256(), 0.0, 0.0
+    digest = hashlib.sha256()
+    checksum = 0.0
+    magnitude = 0.0
     for index, tensor in tensors:
         digest.update(f"{index}{tuple(tensor.shape)}".encode())
         values = tensor.detach().cpu().flatten()
@@ -83,9 +92,11 @@ def _summarise(size: int, tensors: Iterable[tuple[int, Tensor]]) -> DataFingerpr
             digest.update(values.numpy().tobytes())
             continue
         # The weights depend on index and position, so that labels in another order give another sum.
-        weights = (torch.arange(1, len(values) + 1, dtype=torch.float64) * (1 + draw(index) % 997)).sin()
+        frequency = 1 + draw(index) % 997
+        weights = (torch.arange(1, len(values) + 1, dtype=torch.float64) * frequency).sin()
         terms = values.double().nan_to_num(0.0, 0.0, 0.0) * weights
-        checksum, magnitude = checksum + float(terms.sum()), magnitude + float(terms.abs().sum())
+        checksum += float(terms.sum())
+        magnitude += float(terms.abs().sum())
     return DataFingerprint(int(size), digest.hexdigest(), checksum, magnitude)
 
 
@@ -93,7 +104,8 @@ def _compared_indices(size: int, count: int = COMPARED_LABELS) -> list[int]:
     """Return all indices of a small split; of a large one both ends, and pseudo-random ones in between."""
     if size <= count:
         return list(range(size))
-    return sorted({0, size - 1, *(draw(number) % size for number in range(count - 2))})
+    drawn = [draw(number) % size for number in range(count - 2)]
+    return sorted({0, size - 1, *drawn})
 
 
 def same_labels(one: DataFingerprint, other: DataFingerprint) -> bool:
@@ -113,25 +125,33 @@ def check_same_data(task: Task, collectives: Collectives) -> None:
     world = collectives.world
     if world.size == 1 or world.identity.threads:  # one process, and so one data set
         return
-    others = {f"{name!r} validation": data for name, data in list(task.evaluation.named.items())[1:]}
-    splits = {"training": task.train, "validation": task.val, **others, "test": task.evaluation.test}
-    mine = {
-        "rank": world.rank,
-        "host": world.host,
-        **{name: list(fingerprint(data)) for name, data in splits.items()},
-    }
-    problem = collectives.first_problem(_difference(collectives.reference_value(mine), mine))
+    splits = {"training": task.train, "validation": task.val}
+    for name, validation_set in list(task.evaluation.named.items())[1:]:  # the first is `task.val`
+        splits[f"{name!r} validation"] = validation_set
+    splits["test"] = task.evaluation.test
+
+    report: dict[str, Any] = {"rank": world.rank, "host": world.host}
+    for name, split in splits.items():
+        report[name] = list(fingerprint(split))
+    reference = collectives.reference_value(report)
+    problem = collectives.first_problem(_difference(reference, report))
     if problem is not None:
         raise UserError(problem)
 
 
 def _difference(reference: dict[str, Any], mine: dict[str, Any]) -> str | None:
-    ranks = sorted((reference, mine), key=lambda each: each["rank"])
-    first, second = (f"rank {each['rank']} ({each['host']})" for each in ranks)
+    """Describe the first split in which two ranks' reports differ; None if they agree."""
+    first_report, second_report = sorted((reference, mine), key=lambda report: report["rank"])
+    first = f"rank {first_report['rank']} ({first_report['host']})"
+    second = f"rank {second_report['rank']} ({second_report['host']})"
     if first == second:
-        first, second = "the job at its start", f"the restarted {second}"
-    for name in (name for name in mine if name in reference and name not in ("rank", "host")):
-        one, other = (DataFingerprint(*each[name]) for each in ranks)
+        first = "the job at its start"
+        second = f"the restarted {second}"
+    for name in mine:
+        if name not in reference or name in ("rank", "host"):
+            continue
+        one = DataFingerprint(*first_report[name])
+        other = DataFingerprint(*second_report[name])
         if one.size != other.size:
             return f"the data differ: {first} has {one.size} {name} samples, {second} has {other.size}; {_REMEDY}"
         if not same_labels(one, other):
@@ -145,31 +165,53 @@ def stored_fingerprint(train: Split) -> StoredFingerprint | None:
 
     def read(index: int) -> list[DataFingerprint]:
         report_progress()
-        return [_summarise(1, [(index, each)]) for each in (*train.inputs[0, index], *train.targets[0, index])]
+        tensors = (*train.inputs[0, index], *train.targets[0, index])
+        return [_summarise(1, [(index, tensor)]) for tensor in tensors]
 
+    # Reading twice shows which tensors are not repeatable, as under random augmentation.
     try:
-        first, again = ([read(index) for index in _compared_indices(size, STORED_SAMPLES)] for _ in range(2))
+        indices = _compared_indices(size, STORED_SAMPLES)
+        first_reading = [read(index) for index in indices]
+        second_reading = [read(index) for index in indices]
     except Exception as error:  # the stage that needs the sample reports it, if the error lasts
         logger.debug(f"the training data have no fingerprint: {error!r}")
         return None
-    columns = zip(zip(*first, strict=False), zip(*again, strict=False), strict=False)
-    return [list(_combined(one)) if one == other else None for one, other in columns]
+    first_columns = zip(*first_reading, strict=False)
+    second_columns = zip(*second_reading, strict=False)
+    fingerprints: StoredFingerprint = []
+    for column, repeated in zip(first_columns, second_columns, strict=False):
+        if column == repeated:
+            fingerprints.append(list(_combined(column)))
+        else:
+            fingerprints.append(None)
+    return fingerprints
 
 
 def summarise_samples(size: int, read: Callable[[int], Sequence[Tensor]]) -> StoredFingerprint:
     """Return the fingerprint of `size` samples in any format; `read` returns the tensors of one."""
     indices = _compared_indices(size, STORED_SAMPLES)
+
+    def tensors() -> Iterator[tuple[int, Tensor]]:
+        for index in indices:
+            for tensor in read(index):
+                yield index, tensor
+
     try:
-        first, again = (_summarise(size, ((at, each) for at in indices for each in read(at))) for _ in range(2))
+        first_reading = _summarise(size, tensors())
+        second_reading = _summarise(size, tensors())
     except Exception as error:  # training reports it, if the error lasts
         logger.debug(f"the data have no fingerprint: {error!r}")
         return []
-    return [list(first) if first == again else None]
+    if first_reading != second_reading:  # the samples are not repeatable
+        return [None]
+    return [list(first_reading)]
 
 
 def _combined(parts: Sequence[DataFingerprint]) -> DataFingerprint:
     digest = hashlib.sha256("".join(part.digest for part in parts).encode()).hexdigest()
-    return DataFingerprint(len(parts), digest, sum(p.checksum for p in parts), sum(p.magnitude for p in parts))
+    checksum = sum(part.checksum for part in parts)
+    magnitude = sum(part.magnitude for part in parts)
+    return DataFingerprint(len(parts), digest, checksum, magnitude)
 
 
 def note_trained_data(run: str, data: StoredFingerprint | None) -> None:
@@ -201,5 +243,9 @@ def check_resumed_data(
 
 def same_samples(one: StoredFingerprint, other: StoredFingerprint) -> bool:
     """Whether two fingerprints are of the same samples, as far as these are repeatable."""
-    pairs = (pair for pair in zip(one, other, strict=False) if None not in pair)
-    return all(same_labels(DataFingerprint(*mine), DataFingerprint(*theirs)) for mine, theirs in pairs)
+    for column, other_column in zip(one, other, strict=False):
+        if column is None or other_column is None:
+            continue
+        if not same_labels(DataFingerprint(*column), DataFingerprint(*other_column)):
+            return False
+    return True

@@ -58,7 +58,13 @@ def check_synchroniser(settings: Settings, user: UserOptimizer | None) -> None:
         )
     resettable = user is not None and isinstance(user.optimizer, RESETTABLE)
     quantised = user is not None and type(user.optimizer).__module__.startswith(("bitsandbytes.", "torchao."))
-    if {"quasi-global": True, "reset": not resettable, "average": quantised}.get(settings.sync_momentum):
+    if settings.sync_momentum == "reset":
+        is_supported = resettable
+    elif settings.sync_momentum == "average":
+        is_supported = not quantised
+    else:
+        is_supported = settings.sync_momentum != "quasi-global"
+    if not is_supported:
         raise UserError(
             f"--sync-momentum {settings.sync_momentum} cannot rewrite the state of {name}; leave it out, or choose "
             "the built-in --optimizer sgd"
@@ -72,7 +78,9 @@ def choose_optimizer(
     check_synchroniser(settings, user)
     if user is not None:
         return user.copy() if threads else user
-    return PluginOptimizer(settings) if is_plugin(settings.optimizer) else make_optimizer_factory(settings, model)
+    if is_plugin(settings.optimizer):
+        return PluginOptimizer(settings)
+    return make_optimizer_factory(settings, model)
 
 
 def check_splittable(bound: BoundOptimizer | None, *, workers: int) -> None:
@@ -85,12 +93,12 @@ def check_splittable(bound: BoundOptimizer | None, *, workers: int) -> None:
 def check_same_optimizer(states: Mapping[str, Any], user: UserOptimizer | None, *, directory: str) -> None:
     """Raise `UserError` unless a checkpoint with these `states` has the same kind of optimiser object as the run."""
     stored = states.get(UserOptimizerState.name, {}).get("kind")
-    own = None if user is None else describe(user.optimizer, user.scheduler)
-    if stored != own:
+    current = None if user is None else describe(user.optimizer, user.scheduler)
+    if stored != current:
         built_in = "an optimiser chosen by --optimizer"
         raise UserError(
-            f"{directory} was written with {stored or built_in}, this run has {own or built_in}; give the same, or "
-            "--init to load the weights only"
+            f"{directory} was written with {stored or built_in}, this run has {current or built_in}; give the same, "
+            "or --init to load the weights only"
         )
 
 
@@ -102,36 +110,46 @@ def without_optimizer(states: Mapping[str, Any]) -> dict[str, Any]:
 class UserOptimizerState:
     """The `Stateful` part for a user's optimiser: its state by parameter name, and the options of its groups."""
 
-    name, shared = "optimizer", False
+    name = "optimizer"
+    shared = False
     kinds: frozenset[str] = frozenset()
 
     def __init__(self, bound: BoundOptimizer, weights: Weights) -> None:
-        self._bound, self._weights, self._optimizer = bound, weights, bound.optimizer
+        self._bound = bound
+        self._weights = weights
+        self._optimizer = bound.optimizer
         self._is_plugin = bound.lr_factors is not None
         # A plugin's options come from the command line; only what its steps add to a group is state.
-        self._configured = {key for group in bound.optimizer.param_groups for key in group if self._is_plugin}
+        self._configured: set[str] = set()
+        if self._is_plugin:
+            self._configured = {key for group in bound.optimizer.param_groups for key in group}
 
     def tensors(self) -> dict[str, Tensor]:
-        found, leaves = {}, self._weights.newest.leaves
+        tensors = {}
+        leaves = self._weights.newest.leaves
         for slot, leaf, state in zip(self._weights.slots, leaves, self._bound.states(), strict=True):
-            others: dict[Any, Any] = {}
+            json_values: dict[Any, Any] = {}
             for key, value in state.items():
                 if is_wrapper(value):
-                    others.setdefault(WRAPPERS, {})[key] = describe_wrapper(value)
+                    json_values.setdefault(WRAPPERS, {})[key] = describe_wrapper(value)
                     for attribute, inner in inner_tensors(value).items():
-                        found[f"optim.{slot.name}.{key}-{dtype_name(inner.dtype)}-{attribute}"] = inner
+                        tensors[f"optim.{slot.name}.{key}-{dtype_name(inner.dtype)}-{attribute}"] = inner
                 elif isinstance(value, Tensor) and isinstance(key, str) and key.isidentifier():
-                    usual = value.dtype == (torch.float32 if key == STEP else leaf.dtype)
-                    found[f"optim.{slot.name}.{key}" + ("" if usual else f"-{dtype_name(value.dtype)}")] = value
+                    name = f"optim.{slot.name}.{key}"
+                    usual_dtype = torch.float32 if key == STEP else leaf.dtype
+                    if value.dtype != usual_dtype:
+                        name += f"-{dtype_name(value.dtype)}"
+                    tensors[name] = value
                 else:
-                    others[key] = value
-            if others:
-                found[f"optim.{slot.name}.{VALUES}"] = self._as_bytes(others, slot.name)
-        return found
+                    json_values[key] = value
+            if json_values:
+                tensors[f"optim.{slot.name}.{VALUES}"] = self._as_bytes(json_values, slot.name)
+        return tensors
 
     def _as_bytes(self, values: dict[Any, Any], parameter: str) -> Tensor:
         try:
-            return torch.frombuffer(bytearray(json.dumps(encode(values, strict=True)).encode()), dtype=torch.uint8)
+            text = json.dumps(encode(values, strict=True))
+            return torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)
         except TypeError as error:
             raise UserError(
                 f"the state of {type(self._optimizer).__name__} for {parameter}: {error}; keep only tensors, numbers "
@@ -145,13 +163,15 @@ class UserOptimizerState:
 
     def _options(self) -> list[dict[str, Any]]:
         skipped = {*MEMBER_LISTS, *self._configured}
-        return [{key: each[key] for key in each if key not in skipped} for each in self._optimizer.param_groups]
+        return [{key: group[key] for key in group if key not in skipped} for group in self._optimizer.param_groups]
 
     def accepts(self, kind: str) -> bool:
         return kind.startswith("optim.")
 
     def load_targets(self, shapes: Mapping[str, torch.Size]) -> dict[str, Tensor]:
-        groups, leaves, targets = self._bound.groups(), self._weights.newest.leaves, {}
+        groups = self._bound.groups()
+        leaves = self._weights.newest.leaves
+        targets = {}
         for name, shape in shapes.items():
             parameter, _, entry = name.removeprefix("optim.").rpartition(".")
             slot = self._weights.slot_of.get(parameter, -1)
@@ -159,30 +179,38 @@ class UserOptimizerState:
                 continue
             if entry == VALUES:
                 targets[name] = torch.zeros(shape, dtype=torch.uint8)
-            elif entry.count("-") == 2:
-                targets[name] = torch.zeros(shape, dtype=dtype_named(entry.split("-")[1]), device=leaves[slot].device)
+            elif entry.count("-") == 2:  # a part of a quantised tensor
+                _, dtype, _ = entry.split("-")
+                targets[name] = torch.zeros(shape, dtype=dtype_named(dtype), device=leaves[slot].device)
             else:
                 key, _, dtype = entry.partition("-")
                 target = allocate_state(key, shape, leaves[slot], groups[slot])
-                targets[name] = target.to(dtype_named(dtype)) if dtype else target
+                if dtype:
+                    target = target.to(dtype_named(dtype))
+                targets[name] = target
         return targets
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        states, device = self._bound.states(), self._weights.device
+        states = self._bound.states()
+        device = self._weights.device
         for state in states:
             state.clear()
         for name, tensor in tensors.items():
             parameter, _, entry = name.removeprefix("optim.").rpartition(".")
             state = states[self._weights.slot_of[parameter]]
             if entry == VALUES:
-                state.update(decode(json.loads(tensor.numpy().tobytes()), device=device))
-            elif entry.count("-") == 2:
+                encoded = json.loads(tensor.numpy().tobytes())
+                state.update(decode(encoded, device=device))
+            elif entry.count("-") == 2:  # a part of a quantised tensor, which is rebuilt below
                 key, _, attribute = entry.split("-")
                 state.setdefault(key, {})[attribute] = tensor
             else:
-                state[entry.partition("-")[0]] = tensor
+                key = entry.partition("-")[0]
+                state[key] = tensor
         for state in states:
-            state.update({key: rebuild_wrapper(each, state[key]) for key, each in state.pop(WRAPPERS, {}).items()})
+            descriptions = state.pop(WRAPPERS, {})
+            for key, description in descriptions.items():
+                state[key] = rebuild_wrapper(description, state[key])
         if values:
             stored = decode(values["groups"], like=self._options(), device=device)
             for group, options in zip(self._optimizer.param_groups, stored, strict=False):
