@@ -41,7 +41,7 @@ class Source:
 
     @property
     def address(self) -> str:
-        """What opens it again later and in any working directory; "" for a checkpoint, which rotation removes."""
+        """The name that opens it again from any working directory; "" for a checkpoint, which rotation removes."""
         if self.format == "checkpoint":
             return ""
         return self.where if is_hub_model_id(self.where) else os.path.abspath(self.where)
@@ -49,7 +49,9 @@ class Source:
 
 def checkpoint_at(path: str | Path) -> Path | None:
     """Return the checkpoint that `path` names, if it names one rather than files of weights."""
-    return find_latest(path) if os.path.isdir(path) and not os.path.isfile(Path(path, "config.json")) else None
+    if not os.path.isdir(path) or os.path.isfile(Path(path, "config.json")):
+        return None
+    return find_latest(path)
 
 
 def open_files(path: str | Path, config: Mapping[str, Any] | None = None) -> Source:
@@ -62,7 +64,10 @@ def open_files(path: str | Path, config: Mapping[str, Any] | None = None) -> Sou
         return replace(open_files(_download(str(path)), config), where=str(path))
     path = Path(path)
     try:
-        source = _open_folder(path, config or {}) if path.is_dir() else _open_file(path)
+        if path.is_dir():
+            source = _open_folder(path, config or {})
+        else:
+            source = _open_file(path)
     except OSError as error:
         raise UserError(
             f"--init {path}: cannot be read ({error.strerror or error}){missing_owner_hint(path)}"
@@ -74,17 +79,21 @@ def open_files(path: str | Path, config: Mapping[str, Any] | None = None) -> Sou
 
 def _download(name: str) -> Path:
     """Download a model from the hub and return its directory; only old ones have no safetensors."""
-    failure = None
+    first_error = None
     for stem, suffix in (("model", "safetensors"), ("pytorch_model", "bin")):
-        whole = [f"{stem}.{suffix}", f"{stem}.{suffix}.index.json"]  # not variants such as model.fp16.safetensors
+        # Variants such as model.fp16.safetensors do not count.
+        main_files = [f"{stem}.{suffix}", f"{stem}.{suffix}.index.json"]
         try:
             directory = fetch(name, ["config.json", f"{stem}-*-of-*.{suffix}", f"{stem}.{suffix}*"], option="--init")
         except UserError as error:  # without the hub, the cache may still have the other format
-            failure = failure or error
+            if first_error is None:
+                first_error = error
             continue
-        if any((directory / file).is_file() for file in whole):
+        if any((directory / file).is_file() for file in main_files):
             return directory
-    raise failure or UserError(
+    if first_error is not None:
+        raise first_error
+    raise UserError(
         f"--init {name}: it has neither model.safetensors nor pytorch_model.bin; download its weights and give the file"
     )
 
@@ -113,14 +122,14 @@ def _open_parts(path: Path, index: Path) -> Source:
 def _checked_config(path: Path, config: Mapping[str, Any]) -> dict[str, Any]:
     if not (path / "config.json").is_file():
         raise UserError(f"--init {path}: no config.json in it; give a folder that save_pretrained wrote, or a file")
-    theirs = _json(path / "config.json")
+    stored_config = _json(path / "config.json")
     for name, value in config.items():
-        if name in theirs and theirs[name] != value:
+        if name in stored_config and stored_config[name] != value:
             raise UserError(
-                f"--init {path}: its config.json has {name} {theirs[name]}, this model {value}; "
+                f"--init {path}: its config.json has {name} {stored_config[name]}, this model {value}; "
                 "choose the --model, or give the --bert-config, that it was made with"
             )
-    return theirs
+    return stored_config
 
 
 def _json(path: Path) -> dict[str, Any]:
@@ -145,7 +154,11 @@ def _open_file(path: Path) -> Source:
         return _open_safetensors(path)
     if start.startswith((b"PK", b"\x80")):  # a zip archive, or the pickle of early versions of torch
         return _open_state_dict(path)
-    return {".safetensors": _open_safetensors, ".params": _open_params}.get(path.suffix, _open_state_dict)(path)
+    if path.suffix == ".safetensors":
+        return _open_safetensors(path)
+    if path.suffix == ".params":
+        return _open_params(path)
+    return _open_state_dict(path)
 
 
 def _open_params(path: Path) -> Source:
@@ -169,9 +182,11 @@ def _open_safetensors(path: Path) -> Source:
     file: Any
     try:
         try:  # the pages of a mapped file would count as this process's memory for the whole run
-            file, is_mapped = safe_open(path, framework="pt", backend="pread"), False
+            file = safe_open(path, framework="pt", backend="pread")
+            is_mapped = False
         except TypeError:  # before safetensors 0.8
-            file, is_mapped = safe_open(path, framework="pt"), True
+            file = safe_open(path, framework="pt")
+            is_mapped = True
     except SafetensorError as error:
         raise UserError(f"--init {path}: is no safetensors file, or damaged ({error})") from None
     shapes = {name: torch.Size(file.get_slice(name).get_shape()) for name in file.keys()}  # noqa: SIM118
@@ -193,9 +208,10 @@ def _open_state_dict(path: Path) -> Source:
     except OSError:
         raise
     except Exception as error:  # unpickling arbitrary bytes can raise anything
-        why = str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
+        message = str(error).strip()
+        reason = message.splitlines()[0] if message else type(error).__name__
         raise UserError(
-            f"--init {path}: is no state dict that can be read without running code ({why[:160]}); save "
+            f"--init {path}: is no state dict that can be read without running code ({reason[:160]}); save "
             "model.state_dict(), or safetensors"
         ) from None
     for wrapper in WRAPPERS * 2:  # nested in either order

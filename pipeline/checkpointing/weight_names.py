@@ -27,12 +27,12 @@ def pair_names(wanted: Collection[str], given: Collection[str]) -> dict[str, str
     >>> pair_names(["0.weight", "1.weight"], ["module.0._orig_mod.weight"])
     {'0.weight': 'module.0._orig_mod.weight'}
     """
-    ours = _by_canonical_name(wanted, prefix="")
+    model_names = _by_canonical_name(wanted, prefix="")
     for prefix in ("", _common_prefix(given)):
-        theirs = _by_canonical_name(given, prefix=prefix)
+        stored_names = _by_canonical_name(given, prefix=prefix)
         pairs: dict[str, str] = {}
-        for canonical, names in ours.items():
-            candidates = theirs.get(canonical, [])
+        for canonical, names in model_names.items():
+            candidates = stored_names.get(canonical, [])
             if len(candidates) == len(names):
                 pairs.update(zip(names, candidates, strict=True))
             else:
@@ -44,8 +44,10 @@ def pair_names(wanted: Collection[str], given: Collection[str]) -> dict[str, str
 
 def _common_prefix(names: Collection[str]) -> str:
     """Return the attribute under which a training script held the whole model, such as Lightning's "model.", or ""."""
-    firsts = {_unwrapped(name).partition(".")[0] for name in names}
-    return f"{firsts.pop()}." if len(firsts) == 1 else ""
+    first_parts = {_unwrapped(name).partition(".")[0] for name in names}
+    if len(first_parts) != 1:
+        return ""
+    return f"{first_parts.pop()}."
 
 
 def _by_canonical_name(names: Collection[str], *, prefix: str) -> dict[str, list[str]]:
@@ -58,13 +60,18 @@ def _by_canonical_name(names: Collection[str], *, prefix: str) -> dict[str, list
     is_resnet = any(_RESNET_STEM.fullmatch(name) for name in plain.values())
     groups = defaultdict(list)
     for name in sorted(names, key=_wrapper_depths):
-        groups[_from_transformers_resnet(plain[name]) if is_resnet else _from_other_berts(plain[name])].append(name)
+        if is_resnet:
+            canonical = _from_transformers_resnet(plain[name])
+        else:
+            canonical = _from_other_berts(plain[name])
+        groups[canonical].append(name)
     return groups
 
 
 def _unwrapped(name: str) -> str:
     *path, leaf = name.split(".")
-    return ".".join([*(part for part in path if part not in WRAPPER_ATTRIBUTES), leaf])
+    modules = [part for part in path if part not in WRAPPER_ATTRIBUTES]
+    return ".".join([*modules, leaf])
 
 
 def _wrapper_depths(name: str) -> list[int]:
@@ -92,11 +99,18 @@ def _from_transformers_resnet(name: str) -> str:
     >>> _from_transformers_resnet("resnet.encoder.stages.0.layers.2.layer.1.normalization.bias")
     'layer1.2.bn2.bias'
     """
-    if stem := _RESNET_STEM.fullmatch(name):
-        return f"{_RESNET_LAYERS[stem[1]][0]}1.{stem[2]}"
-    if block := _RESNET_BLOCK.fullmatch(name):
+    stem = _RESNET_STEM.fullmatch(name)
+    if stem:
+        kind, leaf = stem.groups()
+        short_name, _ = _RESNET_LAYERS[kind]
+        return f"{short_name}1.{leaf}"
+    block = _RESNET_BLOCK.fullmatch(name)
+    if block:
         stage, index, position, kind, leaf = block.groups()
-        short, in_shortcut = _RESNET_LAYERS[kind]
-        layer = f"downsample.{in_shortcut}" if position is None else f"{short}{int(position) + 1}"
+        short_name, shortcut_index = _RESNET_LAYERS[kind]
+        if position is None:
+            layer = f"downsample.{shortcut_index}"
+        else:
+            layer = f"{short_name}{int(position) + 1}"
         return f"layer{int(stage) + 1}.{index}.{layer}.{leaf}"
     return re.sub(r"^classifier\.1\.", "fc.", name)
