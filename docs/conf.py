@@ -12,7 +12,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
 from pipeline.core.version import VERSION  # noqa: E402
-from pipeline.sync.old_names import NEW_NAME  # noqa: E402
+from pipeline.legacy.members import NEW_NAME  # noqa: E402
 
 project, release = "heturun", VERSION
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from pipeline.core.registry import FilteredNames, RegistryEntry, as_markdown
-from pipeline.core.renamed import renamed_fields
+from pipeline.legacy.renamed import renamed_fields
 
 
 @renamed_fields(home="entry_point", photos="imagenet_style")

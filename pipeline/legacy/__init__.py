@@ -1,1 +1,6 @@
-"""Module paths and names of earlier releases. Nothing else in the package uses them."""
+"""Module paths and names of earlier releases.
+
+modules.py    moved modules                                 served by hook.py
+names.py      renamed functions, classes and constants      served by hook.py
+members.py    renamed members that users may override       served by renamed.py, as are keywords and fields
+"""

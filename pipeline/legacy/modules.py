@@ -415,4 +415,7 @@ MOVED_MODULES = {
     "pipeline.timelines": "pipeline.analysis",
     "pipeline.compat.sgd_for_vision.flags": "pipeline.compat.sgd_for_vision.translate",
     "pipeline.compat.cifar_zoo.flags": "pipeline.compat.cifar_zoo.translate",
+    # Release 0.2.0
+    "pipeline.core.renamed": "pipeline.legacy.renamed",
+    "pipeline.sync.old_names": "pipeline.legacy.members",
 }

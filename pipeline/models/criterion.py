@@ -17,7 +17,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from pipeline.core.renamed import renamed_fields
+from pipeline.legacy.renamed import renamed_fields
 from pipeline.models.labels import IGNORE_INDEX, as_targets
 from pipeline.models.layered import Tensors
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing_extensions import override
 
 from pipeline.core.registry import FilteredNames, RegistryEntry
-from pipeline.core.renamed import renamed_fields
+from pipeline.legacy.renamed import renamed_fields
 
 
 @renamed_fields(home="entry_point")

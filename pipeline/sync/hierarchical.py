@@ -25,12 +25,12 @@ from torch import Tensor
 
 from pipeline.core.peers import Group
 from pipeline.errors import UserError
+from pipeline.legacy.members import OldSynchroniserNames
 from pipeline.sync.comm_ops import CommGenerator, Payload, exchange, locate
-from pipeline.sync.old_names import OldNames
 from pipeline.sync.protocol import ActsOn, BaseSynchroniser
 
 
-class HierarchicalSynchroniser(OldNames):
+class HierarchicalSynchroniser(OldSynchroniserNames):
     """Proxy that runs `sync` between teams of `size` replicas."""
 
     def __init__(self, sync: BaseSynchroniser, size: int) -> None:

@@ -7,7 +7,7 @@ from inspect import getattr_static
 from typing import Any, cast
 
 from pipeline.errors import UserError
-from pipeline.sync.old_names import NEW_NAME, defining_name
+from pipeline.legacy.members import NEW_NAME, SYNCHRONISER_MEMBERS
 from pipeline.sync.protocol import BaseSynchroniser, GradientSynchroniser
 
 MEMBERS = frozenset(name for name in vars(BaseSynchroniser) if not name.startswith("_") and name not in NEW_NAME)
@@ -44,7 +44,11 @@ def complete_plugin(sync: object, *, name: str) -> BaseSynchroniser:
     Raises:
         UserError: it is no synchroniser, or it implements only part of a feature, which would silently do nothing.
     """
-    defined = {member: found for member in MEMBERS if (found := defining_name(sync, member))}
+    defined = {}  # member -> the name under which the plug-in has it
+    for member in MEMBERS:
+        defining_name = SYNCHRONISER_MEMBERS.defining_name(sync, member)
+        if defining_name is not None:
+            defined[member] = defining_name
     if not any(method in defined and callable(getattr(sync, method)) for method in METHOD_FOR.values()):
         raise UserError(
             f"--sync {name} gives {sync!r:.60}, which cannot mix weights or combine gradients; give it a `mix` or a "

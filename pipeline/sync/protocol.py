@@ -21,8 +21,8 @@ from typing import Any, Literal, NamedTuple
 from torch import Size, Tensor
 
 from pipeline.core.peers import Group
+from pipeline.legacy.members import OldSynchroniserNames
 from pipeline.sync.comm_ops import CommGenerator, Payload, ReplicaContext, average
-from pipeline.sync.old_names import OldNames
 from pipeline.sync.timing import Timing
 
 ActsOn = Literal["gradients", "parameters"]
@@ -53,7 +53,7 @@ class Slice(NamedTuple):
         return part.start < self.stop and self.start < part.start + part.shape.numel()
 
 
-class BaseSynchroniser(OldNames):
+class BaseSynchroniser(OldSynchroniserNames):
     """Base class of all synchronisers. By default it is stateless, and its `mix` after each update changes nothing.
 
     Attributes are read once, when the job is built.

@@ -12,7 +12,7 @@ from pathlib import Path
 from pipeline.core.memory_footprint import BUCKETS, Footprint
 from pipeline.core.plugins import is_plugin, read_constant, search_directories
 from pipeline.core.registry import FilteredNames, RegistryEntry
-from pipeline.core.renamed import renamed_fields
+from pipeline.legacy.renamed import renamed_fields
 
 ALLREDUCE = "allreduce"
 SECTIONED = (ALLREDUCE, "preduce", "local_sgd", "hetpipe")  # they work by section, and so serve unequal pipelines

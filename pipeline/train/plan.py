@@ -18,7 +18,6 @@ from pipeline.checkpointing.resume import ResumeState
 from pipeline.core.actions import Op
 from pipeline.core.config.base import FIT
 from pipeline.core.log import STDOUT, get_logger
-from pipeline.core.renamed import renamed_fields, renamed_keywords
 from pipeline.core.sections import Partitions, Sections
 from pipeline.data.epochs import START_OF_DATA, DataPosition, StepSchedule
 from pipeline.data.loader import Samples
@@ -28,6 +27,7 @@ from pipeline.datasets.user_sampler import SamplerOrder
 from pipeline.errors import UserError
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock
 from pipeline.hetero.slowdowns import Slowdowns
+from pipeline.legacy.renamed import renamed_fields, renamed_keywords
 from pipeline.models.criterion import Criterion
 from pipeline.models.layered import LayeredModel, Tensors
 from pipeline.models.min_batch_size import least_samples

@@ -12,8 +12,8 @@ from collections.abc import Collection, Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from pipeline.core.renamed import renamed_keywords
 from pipeline.errors import UserError
+from pipeline.legacy.renamed import renamed_keywords
 from pipeline.transport.device_wait import DeviceWaiter
 from pipeline.transport.protocol import Transport, WorkerId
 

@@ -29,18 +29,15 @@ def test_every_released_module_imports_with_its_public_names():
     assert missing == []
 
 
-def test_an_old_path_gives_the_objects_of_the_current_module():
-    for old, current in MOVED_MODULES.items():
-        module, first = import_module(old), import_module(current.split()[0])
-        names = [name for name in vars(first) if not name.startswith("__")]
-        assert all(getattr(module, name) is getattr(first, name) for name in names), old
-
-
-def test_an_old_name_is_the_current_object():
-    for path, names in OLD_NAMES.items():
-        for old, current in names.items():
-            home, _, name = current.rpartition(":")
-            assert getattr(import_module(path), old) is getattr(import_module(home or path), name)
+def test_the_legacy_tables_hold_only_what_was_released():
+    """So the test above reaches every entry, and a misspelt one is noticed."""
+    assert MOVED_MODULES.keys() - PUBLIC.keys() == set()
+    released = set()
+    for path, names in PUBLIC.items():
+        for module in (path, *MOVED_MODULES.get(path, "").split()):
+            released.update(f"{module}.{name}" for name in names)
+    old_names = {f"{module}.{name}" for module, names in OLD_NAMES.items() for name in names}
+    assert old_names - released == set()
 
 
 def test_a_module_that_moved_whole_is_loaded_once():

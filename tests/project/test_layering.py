@@ -51,6 +51,8 @@ LAYERS: dict[str, str] = {
     "cli": "*",
     "compat": "*",
 }
+# Every package may import these, so they import no other module of `pipeline`.
+RENAMING = names("legacy.members legacy.renamed")
 # Modules that do no I/O and read no clock, environment or global random state. A package stands for all its modules.
 PURE = names(
     """
@@ -66,6 +68,7 @@ PURE = names(
     core.stateless_rng core.topologies.matchings core.topologies.matrices core.topologies.registry
     core.topologies.static core.topologies.time_varying data.epochs data.non_iid data.sampler errors
     hetero.emulator.spec hetero.parse hetero.slowdowns models.bert models.boundary models.criterion
+    legacy.members legacy.renamed
     models.forward_code models.layered models.min_batch_size models.mlp models.module_copies models.mxnet
     models.partition models.resnet models.shared models.zoo planning
     report.divergence report.live_stats report.log_format schedules settings stage.batchnorm stage.flight_recorder
@@ -78,7 +81,7 @@ WITHOUT_TORCH = names(
     cli cluster.channel cluster.cipher cluster.cpu_limits cluster.launcher_client cluster.pending_connections
     cluster.snapshots
     cluster.rank_info cluster.slurm_env cluster.version_check coordination core errors hetero.emulator.spec
-    hetero.parse hetero.slowdowns
+    hetero.parse hetero.slowdowns legacy.members legacy.renamed
     models.profile_file models.registry placement planning report.divergence report.live_stats schedules.orders settings
     stage.memory_estimate sync.comm_ops sync.compression.registry sync.registry
     """
@@ -157,6 +160,10 @@ def violation(module: str, name: str) -> str | None:
     package, target = package_of(module), package_of(name)
     if is_in(name, "heturun"):
         return "pipeline does not know heturun"
+    if listed(name, RENAMING):
+        return None
+    if listed(module, RENAMING) and target:
+        return f"{module} is imported by every layer, and imports {target}"
     if target and target not in LAYERS:
         return f"{target} is not a known package; add it to LAYERS"
     if (
@@ -224,7 +231,7 @@ def test_a_cycle_through_a_local_and_a_type_only_import_is_found(tmp_path: Path)
 
 def test_the_lists_name_only_existing_modules() -> None:
     """A module that was moved or renamed does not slip out of its rule."""
-    for name in (*LAYERS, *PURE, *WITHOUT_TORCH):
+    for name in (*LAYERS, *RENAMING, *PURE, *WITHOUT_TORCH):
         place = ROOT / "pipeline" / Path(*name.split("."))
         assert place.is_dir() or place.with_suffix(".py").is_file(), f"pipeline.{name} is not there"
 
@@ -245,6 +252,8 @@ def test_the_lists_name_only_existing_modules() -> None:
         ("stage/stage", "from pipeline.cluster.world import World", "stage may import core schedules models"),
         ("stage/stage", "from pipeline.attic import x", "attic is not a known package"),
         ("core/units", "from heturun.launch import ssh", "pipeline does not know heturun"),
+        ("core/units", "from pipeline.legacy.removed import mix", "core may import no other package"),
+        ("legacy/renamed", "from pipeline.sync import protocol", "is imported by every layer, and imports sync"),
         ("attic", "", "pipeline/attic.py: attic is not a known package; add it to LAYERS"),
     ],
 )

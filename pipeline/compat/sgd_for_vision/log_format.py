@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from pipeline.core.renamed import renamed_keywords
+from pipeline.legacy.renamed import renamed_keywords
 from pipeline.report.writers import ScalarWriter
 
 COLUMNS: Mapping[str, tuple[str, str]] = {  # metric -> (label, format)

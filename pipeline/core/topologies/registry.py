@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pipeline.core.limits import MAX_WORKERS
 from pipeline.core.options.value_parsers import is_path
 from pipeline.core.registry import RegistryEntry, did_you_mean
-from pipeline.core.renamed import renamed_fields
 from pipeline.errors import UserError
+from pipeline.legacy.renamed import renamed_fields
 
 
 @renamed_fields(home="entry_point")

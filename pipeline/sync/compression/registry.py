@@ -8,8 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from pipeline.core.registry import RegistryEntry, did_you_mean
-from pipeline.core.renamed import renamed_fields
 from pipeline.errors import UserError
+from pipeline.legacy.renamed import renamed_fields
 
 
 @renamed_fields(home="entry_point")

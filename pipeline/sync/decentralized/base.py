@@ -25,13 +25,13 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.core.peers import Group, Peer
-from pipeline.core.renamed import renamed_methods
 from pipeline.core.stateless_rng import draw
 from pipeline.core.topologies.matrices import Matrix, Trait, is_uniform, traits
 from pipeline.core.topologies.registry import TOPOLOGIES
 from pipeline.core.topologies.static import Matrices
 from pipeline.core.topologies.topology import Topology, read_topology
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, UserError
+from pipeline.legacy.members import OldNeighboursNames
 from pipeline.sync.comm_ops import CommGenerator, Payload, ReplicaContext, average, exchange, locate, run_all
 from pipeline.sync.config import GossipConfig
 from pipeline.sync.model_averaging.local_sgd import LocalSteps
@@ -46,9 +46,8 @@ TRAIT_DESCRIPTIONS: Mapping[Trait, str] = {
 EXACT = 1e-9
 
 
-@renamed_methods(tell="exchange", tell_each="exchange_each")
 @dataclass(frozen=True)
-class Neighbours:
+class Neighbours(OldNeighboursNames):
     """One replica's view of the gossip graph in one step.
 
     Attributes:

@@ -16,9 +16,9 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.core.peers import Peer
-from pipeline.core.renamed import renamed_methods
 from pipeline.core.topologies.topology import Topology
 from pipeline.errors import UserError
+from pipeline.legacy.members import OldEstimatesNames
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.compression.per_parameter import PerParameterCodec
@@ -31,8 +31,7 @@ FULL_EVERY = 1000  # steps
 OWN, HEARD = "public_copy", "heard_copies"  # y_i and s_i in checkpoints
 
 
-@renamed_methods(tell="advance", hear="receive")
-class NeighbourEstimates:
+class NeighbourEstimates(OldEstimatesNames):
     """The estimates of one vector, (n,), on one replica. Call `advance` before every exchange and `receive` after it.
 
     Attributes:

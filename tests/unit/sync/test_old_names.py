@@ -8,10 +8,14 @@ from typing import Any, Protocol
 import pytest
 import torch
 
+from pipeline.core.peers import Group
 from pipeline.core.topologies.topology import read_topology
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser, protocol
+from pipeline.sync.compression.cast import Uncompressed
+from pipeline.sync.decentralized.base import Neighbours
 from pipeline.sync.decentralized.d_psgd import DPsgd
+from pipeline.sync.decentralized.neighbor_estimates import NeighbourEstimates
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.plugin import complete_plugin
 from pipeline.sync.protocol import ERROR, BaseSynchroniser, GradientSynchroniser
@@ -171,3 +175,20 @@ def test_a_plugin_keeps_its_own_members_that_have_the_new_names(base: type) -> N
     for generator in (sync.flush("x", 1, learning_rate=0.1), sync.refresh("x", 1)):
         with pytest.raises(StopIteration, match="x"):
             next(generator)
+
+
+def test_a_subclass_of_the_neighbour_estimates_keeps_its_own_members_that_have_the_new_names() -> None:
+    class Mine(NeighbourEstimates):
+        receive = True
+
+        def advance(self):
+            return "own"
+
+    (matrix,) = read_topology("ring").of(3)
+    near = Neighbours(Group(0, (0, 1, 2)), matrix, 0, 0, 0)
+    estimates = Mine(Uncompressed())
+    payload = estimates.tell(torch.tensor([6.0]), near)
+    estimates.hear({1: payload, 2: (torch.zeros(1),)}, near)
+    assert estimates.heard.item() == pytest.approx(4.0)
+    assert estimates.advance() == "own"
+    assert estimates.receive is True

@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from pipeline.errors import UserError
-from pipeline.sync.old_names import NEW_NAME
+from pipeline.legacy.members import NEW_NAME
 from pipeline.sync.plugin import MEMBERS, complete_plugin
 from pipeline.sync.protocol import ERROR, BaseSynchroniser, FullSynchroniser, Synchroniser
 from tests.helpers.threaded_jobs import train_here
