@@ -6,16 +6,20 @@ i 0      ∞   2   5   6          its work: forwards and backwards, the optimise
   2      ∞   ∞   ∞   1        ∞ if the stage does not fit into the device's memory
 
 The part of an exchange between hosts that no computation hides is added to the work.
-This is the cost model of both `heturun plan` and the automatic partition.
+
+Every term of the time model is defined here: work, messages, tied weights and the exposed exchange. Times by stage suit
+dynamic programming, which finds partitions; `layout_time.py` combines the same terms into the speed of a whole layout.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, cached_property
 from itertools import accumulate, pairwise
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,7 +33,17 @@ from pipeline.schedules.program import MAX_KEPT_BY_LAYER, peak_versions, recompu
 
 Floats = NDArray[np.float64]
 Indices = NDArray[np.int64]
+Link = tuple[str, str]  # from this host to that one
 LARGE_BYTES = 1 << 24  # the message size from which a link's bandwidth is derived
+
+
+class Tie(NamedTuple):
+    """A tied parameter: the indices of the blocks that own and borrow it, and its bytes."""
+
+    owner: int
+    borrower: int
+    nbytes: int
+    frozen: bool
 
 
 class CostTables:
@@ -38,11 +52,12 @@ class CostTables:
     Attributes:
         seconds: (kind, i, j) per micro-batch; ∞ unless i < j.
         updates: (kind, i, j) seconds of the optimiser step, per batch.
-        forwards: (kind, i, j) the forwards' part of `seconds`.
+        forwards, backwards: (kind, i, j) the two parts of `seconds`.
         weights, kept: (i, j) bytes of the parameters, and of the activations kept for the backward.
         trained: (i, j) bytes that replicas exchange; a tied parameter counts only for its owner.
         entering: (i,) bytes of a micro-batch's input to block i; 0 after the last block.
         memory_limit: (kind,) bytes.
+        exchanges: how often the replicas exchange their data, per batch.
     """
 
     def __init__(self, problem: Problem, strategy: Strategy) -> None:
@@ -65,10 +80,11 @@ class CostTables:
         self._lent = _spans([sum(each.nbytes for each in lent if each.owner == block.name) for block in blocks])
         self._borrowed = _spans([sum(each.nbytes for each in lent if each.borrower == block.name) for block in blocks])
         self.forwards = np.stack([_spans([b.forward_s for b in kind.costs[parts]]) for kind in problem.kinds])
+        self.backwards = np.stack([_spans([b.backward_s for b in kind.costs[parts]]) for kind in problem.kinds])
         updates = np.stack([_spans([b.update_s for b in kind.costs[parts]]) for kind in problem.kinds])
         self.updates: Floats = updates / problem.accumulate
         self.trained = self._gradients - self._borrowed
-        self._exchanges = 1 / (problem.accumulate * strategy.local_steps)  # per batch
+        self.exchanges = 1 / (problem.accumulate * strategy.local_steps)
         self._recomputed: dict[int, set[int]] = {}
         self.memory_limit = np.array([kind.memory_bytes for kind in problem.kinds])
         self._lines: dict[tuple[str, str], tuple[float, float]] = {}
@@ -114,7 +130,7 @@ class CostTables:
     def averaging(self, replicas: int) -> Floats:
         """Return (kind, i, j) seconds per batch that a device spends on averaging instead of computing."""
         rates = np.array([kind.reduce_bytes_per_s for kind in self.problem.kinds])
-        found: Floats = self._ring_bytes(replicas) * self._exchanges / rates[:, None, None]
+        found: Floats = self._ring_bytes(replicas) * self.exchanges / rates[:, None, None]
         return found
 
     def busy(self, stage: int, stages: int, *, replicas: int) -> Floats:
@@ -176,41 +192,92 @@ class CostTables:
         Pipelines that cross between the same two hosts share the link. The outer boundaries cost nothing.
         """
         links = [list(zip(row, following, strict=True)) for row, following in pairwise(hosts)]
-        sharing = Counter(link for row in links for link in row if link[0] != link[1])
-        times = {}
-        for link in {link for row in links for link in row}:
-            sizes = self.entering if link[0] == link[1] else self._between_hosts
-            least = sizes / self.problem.stage_bytes_per_s
-            times[link] = np.maximum(least, self._sent(*link, sizes * max(1, sharing[link])))
+        users = link_users(link for row in links for link in row)
+        times = {link: self.message_seconds(link, count) for link, count in users.items()}
         nothing = [np.zeros_like(self.entering)] * len(hosts[0])
         return np.array([nothing, *([times[link] for link in row] for row in links), nothing])
 
+    def message_seconds(self, link: Link, users: int) -> Floats:
+        """Return (i,) seconds in which a micro-batch's input to block i crosses a link that has this many users."""
+        source, to = link
+        sizes = self.entering if source == to else self._between_hosts
+        return np.maximum(sizes / self.problem.stage_bytes_per_s, _on_line(self.line(source, to), sizes * users))
+
+    @cached_property
+    def ties(self) -> list[Tie]:
+        """The tied parameters between the blocks."""
+        names = [block.name for block in self.problem.kinds[0].costs[self.strategy.microbatches]]
+        return [
+            Tie(names.index(tied.owner), names.index(tied.borrower), tied.nbytes, tied.frozen)
+            for tied in self.problem.tied
+            if tied.owner in names and tied.borrower in names
+        ]
+
+    def tie_seconds(self, tie: Tie, owner: int, borrower: int) -> float:
+        """Return the seconds per batch in which a tied gradient travels to its owner's device, and the weight back."""
+        if tie.frozen or owner == borrower:
+            return 0.0
+        problem = self.problem
+        first_s, per_byte_s = self.line(problem.host_of(owner), problem.host_of(borrower))
+        one_way_s = max(first_s + per_byte_s * tie.nbytes, tie.nbytes / problem.stage_bytes_per_s)
+        return 2 * one_way_s / problem.accumulate
+
+    def all_ties_seconds(self, devices: Sequence[int], ends: Sequence[int]) -> float:
+        """Return the sum of `tie_seconds` for a pipeline, given each stage's device and end."""
+        seconds = 0.0
+        for tie in self.ties:
+            owner = devices[bisect_right(ends, tie.owner)]
+            borrower = devices[bisect_right(ends, tie.borrower)]
+            seconds += self.tie_seconds(tie, owner, borrower)
+        return seconds
+
+    def exposed_exchange(
+        self,
+        link_s: Floats | float,
+        *,
+        batch_s: Floats | float,
+        backward_s: Floats | float,
+        averaging_s: Floats | float,
+    ) -> Floats:
+        """Return the part of the replicas' exchange that no work hides, in seconds per batch.
+
+        Args:
+            link_s: how long the exchange occupies its slowest link, per batch.
+            batch_s: the time of a batch without it.
+            backward_s: the part of an update's last backward that an all-reduce overlaps.
+            averaging_s: the device's own work on the exchange, which is part of `batch_s`.
+        """
+        strategy = self.strategy
+        if strategy.synchroniser == "allreduce":
+            hidden_s = averaging_s + backward_s * self.exchanges
+        elif strategy.overlap:
+            hidden_s = batch_s * strategy.overlap * strategy.fragments / strategy.local_steps
+        else:
+            hidden_s = averaging_s
+        exposed_s: Floats = np.maximum(0.0, link_s - hidden_s)
+        return exposed_s
+
     def _with_exchange(self, busy: Floats, hosts: Sequence[Sequence[str]], kinds: Indices) -> Floats:
         """Add to (stage, pipeline, i, j) times the wait for the other replicas' data, if they are on other hosts."""
-        strategy, links = self.strategy, self._exchange_times(hosts)[:, None]
-        hidden = self.averaging(len(hosts[0]))[kinds]
-        if strategy.synchroniser == "allreduce":
-            hidden = hidden + (self.seconds - self.forwards)[kinds] * self._exchanges
-        elif strategy.overlap:
-            hidden = busy * strategy.overlap * strategy.fragments / strategy.local_steps
-        apart = np.array([len(set(row)) > 1 for row in hosts])[:, None, None, None]
-        found: Floats = np.maximum(busy + apart * np.maximum(0.0, links - hidden), links)
-        return found
+        link_s = self._exchange_times(hosts)[:, None]
+        averaging_s = self.averaging(len(hosts[0]))[kinds]
+        exposed_s = self.exposed_exchange(
+            link_s, batch_s=busy, backward_s=self.backwards[kinds], averaging_s=averaging_s
+        )
+        spans_hosts = np.array([len(set(row)) > 1 for row in hosts])[:, None, None, None]
+        times: Floats = np.maximum(busy + spans_hosts * exposed_s, link_s)
+        return times
 
     def _exchange_times(self, hosts: Sequence[Sequence[str]]) -> Floats:
         """Return (stage, i, j) seconds per batch for which a ring all-reduce occupies its slowest link."""
         replicas = len(hosts[0])
         rings = [{(row[at - 1], row[at]) for at in range(replicas)} for row in hosts]
-        sharing = Counter(link for ring in rings for link in ring if link[0] != link[1])
+        sharing = link_users(link for ring in rings for link in ring)
         share = self._ring_bytes(replicas)
-        lines = [{(self.line(*link), max(1, sharing[link])) for link in ring} for ring in rings]
+        lines = [{(self.line(*link), sharing[link]) for link in ring} for ring in rings]
         slowest = [np.max([_on_line(line, share * users) for line, users in ring], axis=0) for ring in lines]
-        found: Floats = np.stack(slowest) * self._exchanges
+        found: Floats = np.stack(slowest) * self.exchanges
         return found
-
-    def _sent(self, source: str, to: str, num_bytes: Floats) -> Floats:
-        """Return the transfer times of these sizes."""
-        return _on_line(self.line(source, to), num_bytes)
 
     def line(self, source: str, to: str) -> tuple[float, float]:
         """Return a link's seconds for the first byte and per byte. Its model is linear, so two samples determine it."""
@@ -218,6 +285,15 @@ class CostTables:
             first, large = self.problem.message_s(source, to, 1), self.problem.message_s(source, to, LARGE_BYTES)
             self._lines[source, to] = first, max(0.0, large - first) / LARGE_BYTES
         return self._lines[source, to]
+
+
+def link_users(links: Iterable[Link]) -> dict[Link, int]:
+    """Return how many of these transfers share each link; inside a host, every transfer has a link to itself.
+
+    >>> link_users([("a", "b"), ("a", "b"), ("a", "a"), ("a", "a")])
+    {('a', 'b'): 2, ('a', 'a'): 1}
+    """
+    return {(source, to): 1 if source == to else count for (source, to), count in Counter(links).items()}
 
 
 def _on_line(line: tuple[float, float], num_bytes: Floats) -> Floats:

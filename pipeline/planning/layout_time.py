@@ -3,7 +3,8 @@
     pipeline 0   [ 24 micro-batches                    ][ exchange ]      a pipeline's time is linear in its
     pipeline 1   [ fill ][ 8 micro-batches    ][ drain ][ exchange ]      micro-batches; only the exposed exchange adds
 
-The costs of stages are those of `cost_tables.py`, and all micro-batches have the same size.
+Both `heturun plan` and --replan rank layouts by this speed. Its terms are those of `cost_tables.py`, and all
+micro-batches have the same size.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from pipeline.models.partition import stage_ranges
-from pipeline.planning.cost_tables import CostTables
+from pipeline.planning.cost_tables import CostTables, Link, link_users
 from pipeline.planning.device_types import resized
-from pipeline.planning.problem import SHORTEST_S, PipelinePlan, Problem, Strategy
+from pipeline.planning.problem import SHORTEST_S, PipelinePlan, Problem, Proposal, Strategy
 
 Pipelines = tuple[PipelinePlan, ...]
 
@@ -47,7 +48,10 @@ class LayoutTimes:
         self.problem, self.strategy, self.total, self._alone = problem, strategy, total, alone
         self.tables = cache(self._tables)
         self._costs = self.tables(strategy.microbatches)
-        self.signature, self._known_times = cache(self._signature), dict[object, PipelineTime]()
+        self.signature = cache(self._signature)
+        self._links = cache(self._links_of)
+        self._averaging = cache(self._costs.averaging)
+        self._known_times: dict[object, PipelineTime] = {}
 
     def _tables(self, microbatches: int) -> CostTables:
         """Return the tables for batches of this many micro-batches; memory is bounded as for one stage per worker."""
@@ -89,44 +93,55 @@ class LayoutTimes:
         links = tuple((one == other, self._costs.line(one, other)) for one, other in pairwise((*hosts, hosts[0])))
         return tuple(self.problem.devices[each][1] for each in devices), links
 
-    def time_of(self, plan: PipelinePlan, replicas: int) -> PipelineTime:
-        """Return the time of one of `replicas` pipelines: its slowest worker or link, its bubble and its ties."""
-        key = self.signature(plan.devices), plan.counts, replicas
+    def _links_of(self, devices: tuple[int, ...]) -> list[Link]:
+        """Return the link from each stage of a pipeline to the next."""
+        spec = self.strategy.spec(len(devices))
+        hosts = [self.problem.host_of(devices[spec.worker_of(stage)]) for stage in range(spec.stages)]
+        return list(pairwise(hosts))
+
+    def time_of(self, plan: PipelinePlan, replicas: int, users: tuple[int, ...] = ()) -> PipelineTime:
+        """Return the time of one of `replicas` pipelines: its slowest worker or link, its bubble and its ties.
+
+        Args:
+            users: of the link from each stage to the next; by default no other pipeline uses these links.
+        """
+        key = self.signature(plan.devices), plan.counts, replicas, users
         if key not in self._known_times:
-            self._known_times[key] = self._time_of(plan.devices, plan.counts, replicas)
+            self._known_times[key] = self._time_of(plan, replicas, users or self._users((plan,))[0])
         return self._known_times[key]
 
-    def _time_of(self, devices: tuple[int, ...], counts: tuple[int, ...], replicas: int) -> PipelineTime:
-        costs, stages, work = self._costs, self._stages(devices, counts), self.work(devices, counts)
-        hosts = [self.problem.host_of(devices[worker]) for worker, *_ in stages]
-        sent = costs.message_times([[host] for host in hosts])[:, 0]
-        messages = [
-            float(sent[at, stages[at][2]]) for at in range(1, len(stages)) if stages[at - 1][0] != stages[at][0]
-        ]
-        averaging, extra = costs.averaging(replicas), [each.fixed_s for each in work]
-        for worker, kind, i, j in stages:
-            extra[worker] += float(averaging[kind, i, j])
-        share, passes = self.typical_share(replicas), [each.period_s for each in work]
-        limits = [*map(PipelineTime, passes, extra), *(PipelineTime(each, 0.0) for each in messages)]
-        period_s, fixed_s = max(limits, key=lambda each: each.seconds(share))
-        if len(devices) > 1 and self.strategy.definition.flushes:
-            idle = (replace(self.strategy, microbatches=share).steps(len(devices)) - share) / (len(devices) - 1)
-            others_s = max(0.0, sum(passes) - period_s) / self.strategy.stages_per_worker
-            fixed_s += idle * others_s + 2 * sum(messages)
-        return PipelineTime(max(period_s, SHORTEST_S), fixed_s + self._tied_s(stages, hosts))
+    def _time_of(self, plan: PipelinePlan, replicas: int, users: tuple[int, ...]) -> PipelineTime:
+        stages = self._stages(plan.devices, plan.counts)
+        stage_devices = [plan.devices[worker] for worker, *_ in stages]
+        ends = list(accumulate(plan.counts))
+        messages_s = []
+        for stage, link in enumerate(self._links(plan.devices)):
+            if stage_devices[stage] != stage_devices[stage + 1]:
+                messages_s.append(float(self._costs.message_seconds(link, users[stage])[ends[stage]]))
 
-    def _tied_s(self, stages: Sequence[tuple[int, int, int, int]], hosts: Sequence[str]) -> float:
-        """Return the seconds per batch in which tied gradients travel to their owner, and the new weights back."""
-        blocks, seconds = self.problem.kinds[0].costs[self.strategy.microbatches], 0.0
-        for tied in (each for each in self.problem.tied if not each.frozen):
-            places = [
-                (worker, host)
-                for (worker, _, i, j), host in zip(stages, hosts, strict=True)
-                if any(block.name in (tied.owner, tied.borrower) for block in blocks[i:j])
-            ]
-            if len(set(places)) > 1:
-                seconds += 2 * self.problem.message_s(places[0][1], places[-1][1], tied.nbytes)
-        return seconds / self.problem.accumulate
+        work = self.work(plan.devices, plan.counts)
+        passes_s = [time.period_s for time in work]
+        updates_s = [time.fixed_s for time in work]
+        for worker, kind, i, j in stages:
+            updates_s[worker] += float(self._averaging(replicas)[kind, i, j])
+
+        share = self.typical_share(replicas)
+        limits = [*map(PipelineTime, passes_s, updates_s), *(PipelineTime(seconds, 0.0) for seconds in messages_s)]
+        period_s, fixed_s = max(limits, key=lambda limit: limit.seconds(share))
+        workers = len(plan.devices)
+        if workers > 1 and self.strategy.definition.flushes:
+            # The bubble: the slowest worker waits while a micro-batch passes the others, unless the schedule hides it.
+            idle_share = (replace(self.strategy, microbatches=share).steps(workers) - share) / (workers - 1)
+            others_s = max(0.0, sum(passes_s) - period_s) / self.strategy.stages_per_worker
+            fixed_s += idle_share * others_s + 2 * sum(messages_s)
+        fixed_s += self._costs.all_ties_seconds(stage_devices, ends)
+        return PipelineTime(max(period_s, SHORTEST_S), fixed_s)
+
+    def _users(self, pipelines: Pipelines) -> list[tuple[int, ...]]:
+        """Return, for each pipeline, how many transfers share the link from each stage to the next."""
+        links = [self._links(plan.devices) for plan in pipelines]
+        users = link_users(link for row in links for link in row)
+        return [tuple(users[link] for link in row) for row in links]
 
     def _times(self, pipelines: Pipelines) -> list[PipelineTime]:
         return [self.time_of(each, len(pipelines)) for each in pipelines]
@@ -143,18 +158,33 @@ class LayoutTimes:
         is_short = self.strategy.definition.delayed and any(each.microbatches < len(each.devices) for each in found)
         return None if is_short else found
 
-    def speed(self, pipelines: Pipelines, *, exchange: bool = True) -> float:
-        """Return the job's micro-batches per second; without `exchange`, an upper bound that is quicker to compute."""
-        shares = [each.microbatches for each in pipelines]
-        seconds = list(map(PipelineTime.seconds, self._times(pipelines), shares))
-        if self.strategy.shared:
-            return sum(shares) / (max(seconds) + (self._exposed_s(pipelines, max(seconds)) if exchange else 0.0))
-        exposed_s = self._exposed_s(pipelines, min(seconds)) if exchange else 0.0
-        return sum(share / (each + exposed_s) for share, each in zip(shares, seconds, strict=True))
+    def speed(self, pipelines: Pipelines) -> float:
+        """Return the job's micro-batches per second."""
+        batches_s = self._batches_s(pipelines)
+        pace_s = max(batches_s) if self.strategy.shared else min(batches_s)
+        exposed_s = self._exposed_s(pipelines, pace_s)
+        return self._throughput(pipelines, [batch_s + exposed_s for batch_s in batches_s])
+
+    def speed_bound(self, pipelines: Pipelines) -> float:
+        """Return a quick upper bound of `speed`, in which pipelines share no link and exchange nothing."""
+        batches_s = [self.time_of(plan, len(pipelines)).seconds(plan.microbatches) for plan in pipelines]
+        return self._throughput(pipelines, batches_s)
 
     def hidden_share(self, pipelines: Pipelines) -> float:
         """Return the share of their speed that the replicas' exchange leaves the pipelines."""
-        return self.speed(pipelines) / self.speed(pipelines, exchange=False)
+        return self.speed(pipelines) / self._throughput(pipelines, self._batches_s(pipelines))
+
+    def _batches_s(self, pipelines: Pipelines) -> list[float]:
+        """Return each pipeline's seconds per batch, without the replicas' exchange."""
+        return [
+            self.time_of(plan, len(pipelines), users).seconds(plan.microbatches)
+            for plan, users in zip(pipelines, self._users(pipelines), strict=True)
+        ]
+
+    def _throughput(self, pipelines: Pipelines, batches_s: Sequence[float]) -> float:
+        if self.strategy.shared:
+            return sum(plan.microbatches for plan in pipelines) / max(batches_s)
+        return sum(plan.microbatches / batch_s for plan, batch_s in zip(pipelines, batches_s, strict=True))
 
     def _exposed_s(self, pipelines: Pipelines, batch_s: float) -> float:
         """Return the seconds per batch for which training waits for the replicas' exchange.
@@ -162,27 +192,38 @@ class LayoutTimes:
         Each section goes round a ring of its replicas, and sections share the links between hosts. All-reduce sends
         the last section first, so under a flush only the backwards through the first i blocks hide their exchange.
         """
-        strategy, update_s = self.strategy, batch_s * self.problem.accumulate
+        strategy = self.strategy
         if len(pipelines) == 1 or strategy.compressed:
             return 0.0
-        queued, backward_s, exposed_s, longest_s = defaultdict[object, float](float), 0.0, 0.0, 0.0
+        costs = self._costs
+        averaging = self._averaging(len(pipelines))
+        # Without a flush, the stages all-reduce at different times, so none queues behind another.
+        is_staggered = strategy.synchroniser == "allreduce" and not strategy.definition.flushes
+        occupied_s = defaultdict[object, float](float)  # by link
+        backward_s = 0.0
+        exposed_s = 0.0
         for i, j, devices in self._sections(pipelines):
-            own = self._ring_s(devices, float(self._costs.trained[i, j]) * strategy.sent_share(len(devices)))
-            for link, seconds in own.items():
-                queued[link] += seconds
-            kinds = {self.problem.devices[each][1] for each in devices}
-            own_backward_s = min(float(self._costs.seconds[k, i, j] - self._costs.forwards[k, i, j]) for k in kinds)
-            backward_s, longest_s = backward_s + own_backward_s, max(queued.values(), default=0.0)
-            if not strategy.definition.splits_batches:
-                own_backward_s *= min(each.microbatches for each in pipelines)
-            if strategy.definition.flushes:
-                exposed_s = max(exposed_s, longest_s - backward_s)
+            ring_s = self._ring_s(devices, float(costs.trained[i, j]) * strategy.sent_share(len(devices)))
+            for link, seconds in ring_s.items():
+                occupied_s[link] += seconds
+            kinds = {self.problem.devices[device][1] for device in devices}
+            section_backward_s = min(float(costs.backwards[kind, i, j]) for kind in kinds)
+            if is_staggered:
+                link_s = max(ring_s.values(), default=0.0)
+                backward_s = section_backward_s
+                if not strategy.definition.splits_batches:
+                    backward_s *= min(plan.microbatches for plan in pipelines)
             else:
-                exposed_s = max(exposed_s, max(own.values(), default=0.0) - own_backward_s)
-        if strategy.synchroniser != "allreduce":
-            exposed_s = max(0.0, longest_s - strategy.fragments * strategy.overlap * update_s)
-        exposed_s = max(exposed_s, longest_s - strategy.local_steps * update_s)
-        return exposed_s / (strategy.local_steps * self.problem.accumulate)
+                link_s = max(occupied_s.values(), default=0.0)
+                backward_s += section_backward_s
+            averaging_s = min(float(averaging[kind, i, j]) for kind in kinds)
+            section_s = costs.exposed_exchange(
+                link_s * costs.exchanges, batch_s=batch_s, backward_s=backward_s, averaging_s=averaging_s
+            )
+            exposed_s = max(exposed_s, float(section_s))
+        # However well it overlaps, a batch takes at least as long as its busiest link.
+        busiest_link_s = max(occupied_s.values(), default=0.0) * costs.exchanges
+        return max(exposed_s, busiest_link_s - batch_s)
 
     def _sections(self, pipelines: Pipelines) -> list[tuple[int, int, list[int]]]:
         """Return the first block and the end of each range between two cuts, and its device in every pipeline."""
@@ -215,6 +256,12 @@ class LayoutTimes:
                     own[worker] += float(needs[stage, i, j]) / limits[worker]
                 loads += own
         return max(loads)
+
+
+def with_predicted_speed(problem: Problem, proposal: Proposal) -> Proposal:
+    """Return a proposal with the speed of its whole layout, in place of the search's estimate by its slowest stage."""
+    microbatches_per_s = LayoutTimes(problem, proposal.strategy).speed(proposal.pipelines)
+    return replace(proposal, batches_per_s=microbatches_per_s / proposal.strategy.microbatches)
 
 
 def _shares_of(total: int, times: Sequence[PipelineTime]) -> list[int]:

@@ -47,7 +47,8 @@ def fastest(times: LayoutTimes, layouts: Iterable[Pipelines]) -> Pipelines | Non
     Its pipelines are in the order of the devices, so that the first device's pipeline still writes the job's files.
     """
     enough = (each for each in dict.fromkeys(layouts) if len(each) >= times.problem.min_pipelines)
-    bounds = [(merit(times, each, exchange=False), each) for each in filter(None, map(times.with_shares, enough))]
+    divided = filter(None, map(times.with_shares, enough))
+    bounds = [(_discounted(times.speed_bound(layout), layout), layout) for layout in divided]
     best, best_merit = None, 0.0
     for bound, layout in sorted(bounds, key=lambda each: -each[0]):
         if bound <= best_merit:
@@ -65,10 +66,17 @@ def packed_proposal(problem: Problem, strategy: Strategy) -> Proposal | None:
     return None if found is None else Proposal.of(strategy, found, times.speed(found) / strategy.microbatches)
 
 
-def merit(times: LayoutTimes, layout: Pipelines, *, exchange: bool = True) -> float:
+def merit(times: LayoutTimes, layout: Pipelines) -> float:
     """Return a layout's speed, reduced slightly for each device and for unequal partitions."""
-    devices, is_unequal = sum(len(each.devices) for each in layout), len({each.counts for each in layout}) > 1
-    return float(times.speed(layout, exchange=exchange) / devices**DEVICE_COST / MIN_GAIN**is_unequal)
+    return _discounted(times.speed(layout), layout)
+
+
+def _discounted(speed: float, layout: Pipelines) -> float:
+    devices = sum(len(plan.devices) for plan in layout)
+    speed /= devices**DEVICE_COST
+    if len({plan.counts for plan in layout}) > 1:
+        speed /= MIN_GAIN
+    return speed
 
 
 def rectangle(times: LayoutTimes, assignment: Assignment) -> Pipelines | None:

@@ -1,13 +1,15 @@
 """Predict the time of a flushed batch for many partitions at once, and improve a partition by that time.
 
 Under a V schedule the stages need not be equal, only the workers: worker 0 may hold a cheap embedding and an expensive
-head. The slowest stage (`cost_tables.py`) then says little, so the workers' programs are run on the blocks' costs.
+head. The slowest stage then says little, so the workers' programs are run on the terms of `cost_tables.py`. That
+compares the partitions and schedules of one layout; it does not rank layouts.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import cache
 from itertools import permutations
 
 import numpy as np
@@ -34,15 +36,14 @@ class StepTimes:
         self._spec = spec = strategy.spec(len(rows))
         found = programs(strategy.definition, spec, range(spec.microbatches))
         self._spans = simulate({(0, worker): iter(actions) for worker, actions in enumerate(found)})  # in causal order
-        tables = CostTables(problem, strategy)
+        self._tables = tables = CostTables(problem, strategy)
         kinds = [
             max((problem.devices[each][1] for each in row), key=lambda k: problem.kinds[k].batch_s) for row in rows
         ]
-        self._blocks = [problem.kinds[kind].costs[spec.microbatches] for kind in kinds]
-        self._forwards = [np.cumsum([0.0, *(block.forward_s for block in each)]) for each in self._blocks]
-        self._backwards = [np.cumsum([0.0, *(block.backward_s for block in each)]) for each in self._blocks]
+        self._forwards = tables.forwards[kinds]
+        self._backwards = tables.backwards[kinds]
         self._updates = (tables.updates + tables.averaging(len(rows[0])))[kinds]
-        self._messages = {pair: self._message_times(*pair) for pair in permutations(range(len(rows)), 2)}
+        self._messages = cache(self._message_times)
 
     def seconds(self, counts: Sequence[int]) -> float:
         """Return the time per batch of one partition."""
@@ -52,7 +53,7 @@ class StepTimes:
         """Return whether a partition puts a tied parameter on two workers."""
         ends = np.cumsum([counts], axis=1).T
         return any(
-            self._workers_of(each.owner, ends) != self._workers_of(each.borrower, ends) for each in self._problem.tied
+            self._workers_of(tie.owner, ends) != self._workers_of(tie.borrower, ends) for tie in self._tables.ties
         )
 
     def improved(self, counts: Sequence[int], fits: Callable[[Counts], bool] = lambda counts: True) -> Counts:
@@ -85,7 +86,8 @@ class StepTimes:
             elif traits.hop:
                 key, link = message_key((0, worker), action), (worker, spec.worker_of(stage + traits.hop))
                 if traits.sends:
-                    link_free[link] = np.maximum(link_free[link], clocks[worker]) + self._messages[link][starts[key[2]]]
+                    message_s = self._messages(*link)[starts[key[2]]]
+                    link_free[link] = np.maximum(link_free[link], clocks[worker]) + message_s
                     arrivals[key, action.microbatch] = link_free[link]
                 else:
                     clocks[worker] = np.maximum(clocks[worker], arrivals.pop((key, action.microbatch)))
@@ -94,7 +96,8 @@ class StepTimes:
         return clocks.max(0) + self._tied_seconds(ends), loads
 
     def _durations(self, worker: int, starts: Indices, ends: Indices) -> dict[Op, Floats]:
-        forward, backward = (sums[worker][ends] - sums[worker][starts] for sums in (self._forwards, self._backwards))
+        forward = self._forwards[worker, starts, ends]
+        backward = self._backwards[worker, starts, ends]
         again = self._problem.recompute * forward
         found = {Op.FORWARD: forward, Op.BACKWARD: backward + again}
         found |= {
@@ -103,32 +106,25 @@ class StepTimes:
         return found
 
     def _tied_seconds(self, ends: Indices) -> Floats:
-        """Return the seconds per batch in which tied gradients travel to their owner, and the new weights back."""
+        """Return the (partition,) seconds per batch that tied parameters add, given the (stage, partition) ends."""
         seconds = np.zeros(ends.shape[1])
-        for tied in (each for each in self._problem.tied if not each.frozen):
-            owners, borrowers = self._workers_of(tied.owner, ends), self._workers_of(tied.borrower, ends)
-            for owner, borrower in {(a, b) for a, b in zip(owners.tolist(), borrowers.tolist(), strict=True) if a != b}:
-                both_ways = 2 * max(self._sent(*hosts, tied.nbytes) for hosts in self._hosts(owner, borrower))
-                seconds += both_ways * ((owners == owner) & (borrowers == borrower))
-        return seconds / self._problem.accumulate
+        for tie in self._tables.ties:
+            owners = self._workers_of(tie.owner, ends)
+            borrowers = self._workers_of(tie.borrower, ends)
+            for owner, borrower in set(zip(owners.tolist(), borrowers.tolist(), strict=True)):
+                pairs = zip(self._rows[owner], self._rows[borrower], strict=True)
+                slowest_s = max(self._tables.tie_seconds(tie, *devices) for devices in pairs)
+                seconds[(owners == owner) & (borrowers == borrower)] += slowest_s
+        return seconds
 
-    def _workers_of(self, block: str, ends: Indices) -> Indices:
+    def _workers_of(self, block: int, ends: Indices) -> Indices:
         """Return the (partition,) workers that hold a block, given the (stage, partition) ends of the stages."""
-        index = next(number for number, each in enumerate(self._blocks[0]) if each.name == block)
-        return np.array([self._spec.worker_of(stage) for stage in (ends <= index).sum(0).tolist()])
+        return np.array([self._spec.worker_of(stage) for stage in (ends <= block).sum(0).tolist()])
 
     def _message_times(self, source: int, to: int) -> Floats:
-        """Return the (block,) seconds in which a block's input travels between two workers; only neighbours send."""
-        times = np.zeros(len(self._blocks[0]))
-        for one, other in self._hosts(source, to) if abs(source - to) in (1, len(self._rows) - 1) else ():
-            compression = None if one == other else self._problem.activation_compression
-            sent = [self._sent(one, other, block.sent_bytes(compression)) for block in self._blocks[0][:-1]]
-            times = np.maximum(times, [0.0, *sent])
+        """Return the (block,) seconds in which a block's input travels between two workers, in the slowest pipeline."""
+        source_hosts = map(self._problem.host_of, self._rows[source])
+        target_hosts = map(self._problem.host_of, self._rows[to])
+        links = set(zip(source_hosts, target_hosts, strict=True))
+        times: Floats = np.max([self._tables.message_seconds(link, users=1) for link in links], axis=0)
         return times
-
-    def _hosts(self, source: int, to: int) -> set[tuple[str, str]]:
-        devices, pairs = self._problem.devices, zip(self._rows[source], self._rows[to], strict=True)
-        return {(devices[one][0].host, devices[other][0].host) for one, other in pairs}
-
-    def _sent(self, source: str, to: str, num_bytes: float) -> float:
-        return max(self._problem.message_s(source, to, num_bytes), num_bytes / self._problem.stage_bytes_per_s)

@@ -14,16 +14,27 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from heturun.__main__ import main
-from pipeline.analysis.plan import propose
+from pipeline.analysis.plan import _proposals, propose
 from pipeline.analysis.simulate import settings_of
 from pipeline.errors import UserError
 from pipeline.models import make_model
-from pipeline.models.profile_file import BlockCost, Conditions, LinkCost, Profile, ProfiledData, save_profile
+from pipeline.models.profile_file import (
+    BlockCost,
+    Conditions,
+    LinkCost,
+    Profile,
+    ProfiledData,
+    SharedCores,
+    TiedSize,
+    save_profile,
+)
 from pipeline.placement import AvailableDevice, Placement, cpu, grid, load_placement, of_depths, rcpu
 from pipeline.planning.cost_tables import CostTables
 from pipeline.planning.layout_time import LayoutTimes
 from pipeline.planning.packing import DEVICE_COST, packed_proposal
 from pipeline.planning.problem import MIN_GAIN, PipelinePlan, Strategy
+from pipeline.planning.search import best_partition
+from pipeline.planning.step_time import StepTimes
 from pipeline.train.unequal import check_unequal
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import heturun
@@ -75,13 +86,57 @@ def test_packing_matches_brute_force(seconds, devices):
         ({"synchroniser": "preduce", "overlap": 1}, 10),
     ],
 )
-def test_both_cost_models_add_the_exposed_part_of_the_exchange(changes, seconds):
+def test_stages_and_layouts_add_the_exposed_part_of_the_exchange(changes, seconds):
     """Two replicas compute for 4 s, and their 40 bytes take 10 s."""
     strategy = replace(SHARED, **changes)
     asked = replace(problem([4.0], [1.0, 1.0], [strategy], hosts=2), message_s=lambda a, b, size: (size - 1) / 4)
     assert CostTables(asked, strategy).slowest_times(((0, 1),))[0, 0, 1] == pytest.approx(seconds)
     pipelines = tuple(PipelinePlan((each,), (1,), 4) for each in range(2))
     assert 8 / LayoutTimes(asked, strategy).speed(pipelines) == pytest.approx(seconds)
+
+
+def four_bytes_per_s(source, to, size):
+    return (size - 1) / 4  # the first byte's time counts as latency
+
+
+def test_a_cpu_averages_while_its_link_is_busy():
+    """Two replicas compute for 4 s. Their 40 bytes take 10 s, during which each CPU works on them for 2 s."""
+    strategy = replace(SHARED, synchroniser="local_sgd")
+    asked = problem([4.0], [1.0, 1.0], [strategy], hosts=2)
+    asked = replace(asked, kinds=(replace(asked.kinds[0], cores=SharedCores(0.0, 20.0)),), message_s=four_bytes_per_s)
+    searched = best_partition(asked, strategy, ((0, 1),))
+    assert 2 / searched.batches_per_s == pytest.approx(14)
+    assert 8 / LayoutTimes(asked, strategy).speed(searched.pipelines) == pytest.approx(14)
+
+
+def test_pipelines_between_the_same_hosts_share_the_link():
+    """An activation of 100 bytes takes 25 s, however many pipelines there are to send one."""
+    strategy = replace(FREE, compressed=True)
+    asked = replace(problem([1.0, 1.0], [1.0] * 4, [strategy], hosts=2), message_s=four_bytes_per_s)
+    searched = best_partition(asked, strategy, ((0, 1), (2, 3)))
+    times = LayoutTimes(asked, strategy)
+    assert searched.batches_per_s == pytest.approx(1 / 25)
+    assert times.speed(searched.pipelines) == pytest.approx(1 / 25)
+    assert times.speed(searched.pipelines[:1]) == pytest.approx(1 / 25)
+
+
+@pytest.mark.parametrize(("frozen", "seconds"), [(False, 2.5 + 2), (True, 2.5)])
+def test_a_tied_weight_costs_the_same_in_every_prediction(frozen, seconds):
+    """A batch takes five steps of 0.5 s, and the weight a second each way."""
+    asked = problem([1.0] * 4, [1.0, 1.0], [SHARED])
+    asked = replace(asked, tied=(TiedSize("b0", "b3", 10**9, frozen=frozen),), stage_bytes_per_s=1e9)
+    searched = best_partition(asked, SHARED, ((0,), (1,)))
+    assert 1 / searched.batches_per_s == pytest.approx(seconds)
+    assert 4 / LayoutTimes(asked, SHARED).speed(searched.pipelines) == pytest.approx(seconds)
+    assert StepTimes(asked, SHARED, searched.assignment).seconds(searched.counts) == pytest.approx(seconds)
+
+
+def test_plan_ranks_a_searched_rectangle_by_the_time_of_its_whole_layout():
+    """Four micro-batches take 1.5 s each in the slow stage, and the bubble is the fast stage's 0.5 s."""
+    asked = problem([2.0, 6.0], [1.0, 1.0], [SHARED])
+    proposals = _proposals(settings_of("train_resnet.py", []), asked, lambda proposal: True)
+    (two_stages,) = (proposal for proposal in proposals if proposal.num_stages == 2)
+    assert 1 / two_stages.batches_per_s == pytest.approx(6.5)
 
 
 # --- simulate
