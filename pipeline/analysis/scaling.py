@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from math import inf
 from time import perf_counter
+from typing import Any
 
 from pipeline.errors import UserError
 from pipeline.placement import Device, Placement
 from pipeline.planning.links import CLONE_SEPARATOR
 from pipeline.settings import Settings
-from pipeline.sync.registry import SYNCHRONISERS
+from pipeline.sync.registry import SWITCHES, SYNCHRONISERS
 
 MAX_PIPELINES = 1024  # pipelines
 STEPS = 10  # updates per pipeline: enough to fill it and to average a few times
@@ -51,9 +52,14 @@ def with_sync(settings: Settings, name: str) -> Settings:
     Raises:
         UserError: it conflicts with the other settings.
     """
-    schedule = "hetpipe" if name == "hetpipe" else settings.pipeline.replace("hetpipe", "pipedream")
-    plain: Mapping[str, bool] = {"preduce": False, "adpsgd": False, "local_sgd": False}
-    return replace(settings, sync=name, pipeline=schedule, kvstore=None, max_steps=STEPS, **plain)  # type: ignore[arg-type]
+    own_schedules = {sync: entry.schedule for sync, entry in SYNCHRONISERS.items() if entry.schedule}
+    schedule = settings.pipeline
+    if name in own_schedules:
+        schedule = own_schedules[name]
+    elif schedule in own_schedules.values():  # it would select another synchroniser
+        schedule = "pipedream"
+    switches: dict[str, Any] = dict.fromkeys(SWITCHES, False)
+    return replace(settings, sync=name, pipeline=schedule, kvstore=None, max_steps=STEPS, **switches)
 
 
 def _curve(settings: Settings, placement: Placement, predict: Predict, *, most: int) -> list[tuple[int, float]]:

@@ -14,6 +14,7 @@ from pipeline.planning.layout_time import LayoutTimes
 from pipeline.planning.packing import MAX_PACKED, packed_proposal
 from pipeline.planning.problem import Problem, Proposal, Strategy
 from pipeline.settings import Settings
+from pipeline.sync.registry import ALLREDUCE, STORE_OPTIONS
 
 SLOW_BYTES_PER_S = 2.5e9 / 8  # on faster links, only a command that chooses local SGD gets these options
 LOCAL_STEPS = (32, 64, 128)
@@ -25,8 +26,8 @@ Options = tuple[tuple[str, int | str], ...]
 
 def has_chosen_sync(settings: Settings, given: Collection[str]) -> bool:
     """Return whether the `given` flags fix the synchroniser; --pipeline hetpipe does too."""
-    flags = ("--sync", "--preduce", "--adpsgd", "--local-sgd", "--kvstore", "--kv-store")
-    return settings.synchroniser != "allreduce" or any(flag in given for flag in flags)
+    flags = ("--sync", *STORE_OPTIONS)  # those that can name all-reduce
+    return settings.synchroniser != ALLREDUCE or any(flag in given for flag in flags)
 
 
 def slow_link_proposals(

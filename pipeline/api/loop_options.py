@@ -7,8 +7,8 @@ from pipeline.cluster.world import World
 from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 from pipeline.schedules.orders import schedule_of
+from pipeline.sync.registry import STEPPED
 
-SYNCHRONISERS = ("allreduce", "preduce", "local_sgd", "adpsgd")
 _LOGS = "log what pipe.step returns"
 _COMPARES = "compare pipe.metrics after pipe.evaluate"
 REMEDIES = {  # field of Settings -> what to do in its place
@@ -37,10 +37,10 @@ def check_loop_options(options: Options) -> None:
             f"--pipeline {settings.pipeline} does not flush after a batch, so pipe.step could not return its loss; "
             "choose 1f1b, gpipe, interleaved or a zero-bubble schedule, or use heturun.fit"
         )
-    if settings.synchroniser not in SYNCHRONISERS:
+    if settings.synchroniser not in STEPPED:
         raise UserError(
             f"--sync {settings.synchroniser} does not work in a loop of your own; choose from "
-            f"{', '.join(SYNCHRONISERS)}, or use heturun.fit"
+            f"{', '.join(STEPPED)}, or use heturun.fit"
         )
 
 

@@ -35,10 +35,13 @@ from pipeline.sync.registry import (
     STORES,
     SWITCHES,
     SYNCHRONISERS,
+    WEIGHTED,
     canonical_sync_name,
     chosen,
+    readers_of,
     resolve_local_steps,
     sync_choices,
+    sync_for_kvstore,
     sync_option,
 )
 
@@ -110,9 +113,9 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
     def elastic(self) -> bool:
         """Whether the job can survive the loss of a pipeline, which holds for every synchroniser but all-reduce.
 
-        A plugin counts as elastic here; `pipeline.sync.registry.is_elastic` reads whether it opts out.
+        One that opts out (`pipeline.sync.registry.is_elastic`) still counts here, since it needs the coordinator.
         """
-        return is_plugin(self.synchroniser) or self.synchroniser in ELASTIC
+        return self.synchroniser != ALLREDUCE
 
     def is_elastic_on(self, pipelines: int) -> bool:
         """Return whether a job of that many pipelines has a coordinator: if it may lose one, or has servers."""
@@ -128,12 +131,16 @@ class ReplicaConfig(OptimizerConfig, ScheduleConfig):
 
     def _check_shares(self) -> None:
         sync = self.synchroniser
-        if sync != ALLREDUCE and (sync != "local_sgd" or self.team > 1):
-            given = f"--sync {sync}" + (f" --team {self.team}" if sync == "local_sgd" else "")
-            raise UserError(
-                f"{self.shares_option} with {given}: only all-reduce and local SGD without teams weight pipelines by "
-                "their samples; give one number for all pipelines, or choose one of these"
-            )
+        if sync not in WEIGHTED:
+            given = f"--sync {sync}"
+        elif self.team > 1 and sync != ALLREDUCE:
+            given = f"--sync {sync} --team {self.team}"
+        else:
+            return
+        raise UserError(
+            f"{self.shares_option} with {given}: only all-reduce and local SGD without teams weight pipelines by "
+            "their samples; give one number for all pipelines, or choose one of these"
+        )
 
     def _check_single_choice(self) -> None:
         """Check that all options that choose a synchroniser agree."""
@@ -177,7 +184,7 @@ class AveragingConfig(ReplicaConfig):
     overlap_sync: bool = flag(
         False,
         "overlap averaging with the next step, and apply the correction afterwards",
-        requires_sync=("preduce", "hetpipe"),
+        requires_sync=readers_of("overlap_sync"),
     )
     replica_transport: str = flag(
         "tcp",
@@ -185,18 +192,18 @@ class AveragingConfig(ReplicaConfig):
         choices=("tcp", "nccl"),
         requires_sync=MIXING,
     )
-    max_group: int = flag(8, "largest group of a partial reduce", ge=2, requires_sync=("preduce",))
+    max_group: int = flag(8, "largest group of a partial reduce", ge=2, requires_sync=readers_of("max_group"))
     connect_within: int | None = flag(
         None,
         "rounds within which partial-reduce groups must connect all replicas (default: 10 per replica)",
         ge=1,
-        requires_sync=("preduce",),
+        requires_sync=readers_of("connect_within"),
     )
     wait: str = flag(
         "adaptive",
         "how long a partial-reduce group waits for more members: learnt from arrival times, or SDPipe's rule",
         choices=("adaptive", "reference"),
-        requires_sync=("preduce",),
+        requires_sync=readers_of("wait"),
     )
     adpsgd_matching: str = flag(
         "async",
@@ -317,7 +324,7 @@ class GossipConfig(ReplicaConfig):
         "start, as heturun tune-consensus does",
         convert=parse_stepsize,
         gt=0,
-        requires_sync=("parallel_choco", "parallel_choco_v", "deep_squeeze", "motef", "beer"),
+        requires_sync=readers_of("consensus_stepsize"),
     )
     motef_lambda: float = flag(0.1, "weight of the newest gradient in MoTEF's momentum", gt=0, requires_sync=("motef",))
 
@@ -445,7 +452,7 @@ class ServerConfig(ReplicaConfig):
         "plain",
         "correction for stale gradients: none, delay compensation (DC-ASGD), or a staleness-aware learning rate",
         choices=("plain", "dc-asgd", "dc-asgd-adaptive", "staleness-lr"),
-        requires_sync=("hetpipe", "dist_async"),
+        requires_sync=readers_of("async_rule"),
     )
     server_balance: str = flag(
         "even",
@@ -558,7 +565,9 @@ def selecting_option(synchroniser: str) -> str:
         return option(synchroniser)
     if entry.schedule:
         return f"--pipeline {entry.schedule}"
-    return f"--kvstore {synchroniser}" if entry.servers else f"--sync {synchroniser}"
+    if sync_for_kvstore(synchroniser) == synchroniser:
+        return f"--kvstore {synchroniser}"
+    return f"--sync {synchroniser}"
 
 
 def _selecting_options(synchronisers: Iterable[str]) -> str:

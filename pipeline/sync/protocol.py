@@ -265,6 +265,11 @@ def declares(sync: BaseSynchroniser, promise: Literal["borrows_weights", "state_
     return vars(type(sync)).get(promise) is True
 
 
+def is_asynchronous(sync: BaseSynchroniser) -> bool:
+    """Return whether no replica waits for the slowest."""
+    return not sync.equal_batches and not sync.bounds_staleness and sync.partners != "all"
+
+
 def begin_anew(sync: BaseSynchroniser, x: Tensor, parts: Sequence[Part], context: ReplicaContext) -> None:
     """Call `sync.begin` with the live weights x, (weights,), and preserve its state tensors across the call."""
     if declares(sync, "state_on_host") and sync.state():

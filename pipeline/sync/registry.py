@@ -15,7 +15,6 @@ from pipeline.core.registry import FilteredNames, RegistryEntry
 from pipeline.legacy.renamed import renamed_fields
 
 ALLREDUCE = "allreduce"
-SECTIONED = (ALLREDUCE, "preduce", "local_sgd", "hetpipe")  # they work by section, and so serve unequal pipelines
 DEFAULT_TREE = "chain"  # default topology of algorithms that need a tree
 AVERAGING = Footprint(3, 3, 4)  # of stateless averaging of a copy of the weights
 IN_PLACE = Footprint(0.2, 0.2, 1.2)  # of averaging the live weights: the mean replaces the freed gradients
@@ -31,7 +30,15 @@ class SynchroniserEntry(RegistryEntry):
     Attributes:
         elastic: a job survives the loss of a pipeline.
         mixes: it averages weights, not gradients.
-        short: `--sync NAME` may be written `--NAME`.
+        asynchronous: no replica waits for the slowest, so the pipelines' speeds add up.
+        overlaps: it sends while the replicas compute.
+        sectioned: it works on each section by itself, and so serves unequal pipelines.
+        weighted: it weights pipelines by their samples, so their batches may differ.
+        stepped: it works in the user's own loop, `heturun.Pipeline`; if it is `weighted`, also in `heturun.Trainer`.
+        replans: its state survives the new layouts of `--replan`. It must be `asynchronous` or `weighted`.
+        applies_momentum: it applies SGD's momentum itself, so it cannot use the user's optimiser.
+        options: the fields that it reads, of those whose flag has `requires_sync=readers_of(FIELD)`.
+        short: `--sync NAME` may be written `--NAME`, which is a field of `ReplicaConfig`.
         servers: it uses parameter servers.
         gossips: it communicates with neighbours in a `--topology`.
         compresses: it takes a `--compressor`.
@@ -48,6 +55,14 @@ class SynchroniserEntry(RegistryEntry):
 
     elastic: bool = True
     mixes: bool = True
+    asynchronous: bool = False
+    overlaps: bool = False
+    sectioned: bool = False
+    weighted: bool = False
+    stepped: bool = False
+    replans: bool = False
+    applies_momentum: bool = False
+    options: tuple[str, ...] = ()
     short: bool = False
     servers: bool = False
     gossips: bool = False
@@ -73,6 +88,8 @@ CHOCO = SynchroniserEntry(
     compresses=True,
     local=True,
     buckets=True,
+    overlaps=True,
+    options=("consensus_stepsize",),
     footprint=Footprint(8.2, 7.4, 8.4),  # 6.1 when idle, but it overlaps with the forward
 )
 SYNCHRONISERS: dict[str, SynchroniserEntry] = {
@@ -82,6 +99,10 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         "update, at the speed of the slowest replica",
         elastic=False,
         mixes=False,
+        sectioned=True,
+        weighted=True,
+        stepped=True,
+        replans=True,
         footprint=BUCKETS,
     ),
     "preduce": SynchroniserEntry(
@@ -90,6 +111,11 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         "within a group of replicas that are ready. The groups connect all replicas within `--connect-within` "
         "rounds. `--overlap-sync` averages during the next step, so that no replica waits",
         short=True,
+        asynchronous=True,
+        sectioned=True,
+        stepped=True,
+        replans=True,
+        options=("overlap_sync", "max_group", "connect_within", "wait"),
         footprint=Footprint(1.2, 1.2, 1.2),  # the means of the slices; the rest is the carrier's
     ),
     "adpsgd": SynchroniserEntry(
@@ -97,6 +123,9 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         help="AD-PSGD (Lian et al., 2018): random pairs average their weights asynchronously while gradients are "
         "computed; `--adpsgd-matching sync` uses one perfect matching per step, as SDPipe does",
         short=True,
+        asynchronous=True,
+        overlaps=True,
+        stepped=True,
         footprint=Footprint(5, 7, 8),
     ),
     "local_sgd": SynchroniserEntry(
@@ -108,6 +137,10 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         streams=True,
         short=True,
         local=True,
+        sectioned=True,
+        weighted=True,
+        stepped=True,
+        replans=True,
         footprint=IN_PLACE,
     ),
     "ef_sgd": SynchroniserEntry(
@@ -168,6 +201,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         mixes=False,
         compresses=True,
         buckets=True,
+        applies_momentum=True,
         footprint=Footprint(3.1, 9.4, 10.4),
     ),
     "hetpipe": SynchroniserEntry(
@@ -177,6 +211,9 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         mixes=False,
         servers=True,
         schedule="hetpipe",
+        overlaps=True,
+        sectioned=True,
+        options=("overlap_sync", "async_rule"),
         footprint=Footprint(2.2, 4.2, 5.2),
     ),
     "dist_sync": SynchroniserEntry(
@@ -185,6 +222,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         "gradients of all live replicas before every update",
         mixes=False,
         servers=True,
+        overlaps=True,
         footprint=Footprint(2.2, 3, 4.9),
     ),
     "dist_async": SynchroniserEntry(
@@ -194,6 +232,9 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         momentum=0.0,
         mixes=False,
         servers=True,
+        asynchronous=True,
+        overlaps=True,
+        options=("async_rule",),
         footprint=Footprint(6.2, 7.2, 11.1),
     ),
     "d_psgd": SynchroniserEntry(
@@ -217,6 +258,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         entry_point="pipeline.sync.decentralized.sgp:osgp",
         help="overlap SGP (Assran et al., 2019): `sgp`, overlapped with the next `--overlap-steps` updates",
         gossips=True,
+        overlaps=True,
         footprint=Footprint(4, 4, 5.8),
     ),
     "parallel_choco": CHOCO,
@@ -250,6 +292,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         compresses=True,
         local=True,
         buckets=True,
+        options=("consensus_stepsize",),
         footprint=Footprint(3.2, 6.2, 7.2),
     ),
     "d2": SynchroniserEntry(
@@ -267,6 +310,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         gossips=True,
         compresses=True,
         buckets=True,
+        options=("consensus_stepsize",),
         footprint=Footprint(11.3, 15.4, 16.4),
         neighbour=Footprint(2, 2, 2),
     ),
@@ -278,6 +322,7 @@ SYNCHRONISERS: dict[str, SynchroniserEntry] = {
         gossips=True,
         compresses=True,
         buckets=True,
+        options=("consensus_stepsize",),
         footprint=Footprint(11.3, 15.4, 16.4),
         neighbour=Footprint(2, 2, 2),
     ),
@@ -312,6 +357,14 @@ ABBREVIATIONS = {"choco": "parallel_choco"}
 SWITCHES = FilteredNames(SYNCHRONISERS, lambda sync: sync.short)
 ELASTIC = FilteredNames(SYNCHRONISERS, lambda sync: sync.elastic)
 MIXING = FilteredNames(SYNCHRONISERS, lambda sync: sync.mixes)
+ASYNCHRONOUS = FilteredNames(SYNCHRONISERS, lambda sync: sync.asynchronous)
+OVERLAPPING = FilteredNames(SYNCHRONISERS, lambda sync: sync.overlaps)
+SECTIONED = FilteredNames(SYNCHRONISERS, lambda sync: sync.sectioned)
+WEIGHTED = FilteredNames(SYNCHRONISERS, lambda sync: sync.weighted)
+STEPPED = FilteredNames(SYNCHRONISERS, lambda sync: sync.stepped)
+FOR_TRAINER = FilteredNames(SYNCHRONISERS, lambda sync: sync.stepped and sync.weighted)
+APPLYING_MOMENTUM = FilteredNames(SYNCHRONISERS, lambda sync: sync.applies_momentum)
+REPLANNING = FilteredNames(SYNCHRONISERS, lambda sync: sync.replans)
 SERVED = FilteredNames(SYNCHRONISERS, lambda sync: sync.servers)
 GOSSIPING = FilteredNames(SYNCHRONISERS, lambda sync: sync.gossips)
 COMPRESSING = FilteredNames(SYNCHRONISERS, lambda sync: sync.compresses or sync.servers or sync.streams)
@@ -320,6 +373,11 @@ LOCAL = FilteredNames(SYNCHRONISERS, lambda sync: sync.local)
 LOCAL_STEPS = 4  # default of the algorithms that do not gossip
 STORE_OPTIONS = ("--kvstore", "--kv-store")
 STORES = ("local", "device", "nccl", "dist")  # MXNet's kvstore types, matched as substrings
+
+
+def readers_of(field: str) -> FilteredNames[SynchroniserEntry]:
+    """Return the synchronisers that list a field of the settings among their `options`."""
+    return FilteredNames(SYNCHRONISERS, lambda sync: field in sync.options)
 
 
 def canonical_sync_name(given: str) -> str:

@@ -23,9 +23,8 @@ from pipeline.errors import UserError
 from pipeline.schedules.config import SPLITTING
 from pipeline.settings import Settings
 from pipeline.sync.config import selecting_option
+from pipeline.sync.registry import ASYNCHRONOUS, REPLANNING
 from pipeline.train.plan import Task
-
-SYNCHRONISERS = ("allreduce", "preduce", "local_sgd")
 
 
 def for_this_attempt(settings: Settings, world: World) -> Settings:
@@ -77,7 +76,7 @@ def _batches(settings: Settings, attempt: Attempt, first: tuple[int, ...], *, pi
     """Return the fields that divide the `first` attempt's batches among the pipelines and into micro-batches."""
     total, parts = sum(first), settings.nominal_microbatches or settings.num_microbatches * len(first)
     shares = attempt.microbatches or (1,) * pipelines
-    if settings.synchroniser != "preduce":
+    if settings.synchroniser not in ASYNCHRONOUS:
         sizes = proportional_shares(total, shares)
     elif pipelines == 1:
         sizes, shares = (total,), (shares[0] * len(first),)
@@ -107,7 +106,7 @@ def _batches(settings: Settings, attempt: Attempt, first: tuple[int, ...], *, pi
 
 
 def _check_options(settings: Settings) -> None:
-    if settings.synchroniser not in SYNCHRONISERS:
+    if settings.synchroniser not in REPLANNING:
         raise UserError(
             f"--replan with {selecting_option(settings.synchroniser)}, whose state belongs to a fixed set of replicas; "
             "choose all-reduce, --preduce or --local-sgd, or leave out --replan"

@@ -33,6 +33,7 @@ from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.weights import Weights
 from pipeline.sync import make_synchroniser
 from pipeline.sync.factory import momentum_before_compression
+from pipeline.sync.registry import APPLYING_MOMENTUM
 from pipeline.train.lr.schedules import make_optimizer_factory
 
 VALUES = "values-json"
@@ -46,7 +47,11 @@ def check_synchroniser(settings: Settings, user: UserOptimizer | None) -> None:
         return
     name = f"--optimizer {settings.optimizer}" if user is None else f"the {type(user.optimizer).__name__} object"
     sync = f"--sync {settings.sync or settings.synchroniser}"
-    if settings.synchroniser == "dgc" or settings.sync == "ef_sign_sgd" or momentum_before_compression(settings):
+    if (
+        settings.synchroniser in APPLYING_MOMENTUM
+        or settings.sync == "ef_sign_sgd"
+        or momentum_before_compression(settings)
+    ):
         raise UserError(
             f"{sync} cannot use {name}: it applies SGD's momentum itself, before compression; choose --sync ef_sgd "
             "without --momentum-order, or the built-in --optimizer sgd"

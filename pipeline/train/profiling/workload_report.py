@@ -24,6 +24,7 @@ from pipeline.models.replay.cut import CutModel
 from pipeline.planning.workload import DEVICE, WORKLOAD, DeviceReport, Layout, Workload
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
+from pipeline.sync.registry import ASYNCHRONOUS
 from pipeline.train.emulated import emulated_block_costs
 from pipeline.train.layout_costs import strategy_of
 from pipeline.train.microbatch_choice import depends_on_batch, overhead_samples
@@ -156,7 +157,7 @@ def _layout(plan: RunPlan, blocks: int) -> Layout:
     shares = [size // gcd(*batch_sizes) for size in batch_sizes]
     if schedule.splits_batches:
         shares = [max(1, round(settings.num_microbatches * size / max(batch_sizes))) for size in batch_sizes]
-    if settings.synchroniser == "preduce":  # whose last pipeline takes several batches at once
+    if settings.synchroniser in ASYNCHRONOUS:  # whose last pipeline takes several batches at once
         shares = [max(1, share * settings.nominal_batch_size // settings.batch_size) for share in shares]
     partitions = tuple(counts if sum(counts) == blocks else (blocks,) for counts in plan.partitions)
     return Layout(partitions, tuple(shares), name, settings.num_stages_per_worker)
