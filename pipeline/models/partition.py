@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING
 
 from pipeline.core.io.formatting import human_bytes, numeric_table
 from pipeline.errors import UserError
-from pipeline.models.layered import LayeredModel
 from pipeline.models.profile_file import BlockCost
+
+if TYPE_CHECKING:  # the launcher plans without torch
+    from pipeline.models.layered import LayeredModel
 
 BALANCED, REFERENCE = "balanced", "reference"
 

@@ -6,6 +6,8 @@ DESIGN.md shows the layers. A new package needs a line in LAYERS; a new module m
 from __future__ import annotations
 
 import ast
+import subprocess
+import sys
 from collections.abc import Iterator
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
@@ -281,3 +283,10 @@ def test_the_launcher_starts_without_torch() -> None:
             if is_in(name, "torch") or not allowed:
                 found.append(f"{path.relative_to(ROOT)}:{line}: imports {name}")
     assert not found, "\n" + "\n".join(found)
+
+
+@pytest.mark.integration
+def test_the_planner_of_the_launcher_does_not_import_torch_indirectly() -> None:
+    code = f"import sys; sys.modules['torch'] = None; import {', '.join(ALSO_MAY)}"
+    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
