@@ -67,6 +67,12 @@ class Faults:
         attempt = len(self.job.relaunches())
         assert not attempt or self.job.numbers(BATCH, attempt)[0] > 1, f"it started afresh:\n{self.job.tail()}"
 
+    def end_joined_hosts(self) -> None:
+        """End the hosts that wait for a new launcher."""
+        for process in self._joined.values():
+            process.terminate()
+            process.wait(LIMIT_S)
+
     def _trains(self) -> None:
         """Wait until the newest attempt has made some more updates, and so has saved."""
         job = self.job
@@ -124,6 +130,7 @@ def run_replan_faults(
                 faults.inject(kind)
             faults.job.process.terminate()
             status = faults.job.finish(within_s=LIMIT_S)
+            faults.end_joined_hosts()
         except (AssertionError, TimeoutExpired) as error:
             return [f"hang: {error}"]
         wrong = [f"status {status}, expected 143"] if status != 128 + signal.SIGTERM else []

@@ -14,6 +14,9 @@ COMMANDS: dict[str, RegistryEntry] = {
     "join": RegistryEntry(
         entry_point="heturun.commands.join:main", help="lend this machine to a running job, without ssh"
     ),
+    "jobs": RegistryEntry(
+        entry_point="heturun.commands.jobs:main", help="list or delete the snapshots of unfinished --replan jobs"
+    ),
     "init": RegistryEntry(
         entry_point="heturun.commands.init:main", help="write the training scripts, device_list.py and config/ here"
     ),

@@ -10,6 +10,7 @@ import sys
 from argparse import Namespace
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from math import inf
 from pathlib import Path
 
@@ -35,7 +36,8 @@ EPILOG = """example:
   heturun join w0:7000 --key-file job.key -- python3 train.py --data /mnt/data     on any host with a copy of the key
 
 COMMAND must have the job's model, data and options; its paths may differ. The launcher chooses the layout.
-SIGTERM makes this host leave after a snapshot, and Ctrl-C at once.
+It may start before the launcher, and waits for a new one if that is stopped or lost.
+SIGTERM or a closed terminal makes this host leave after a snapshot, and Ctrl-C at once.
 """
 
 
@@ -50,9 +52,8 @@ def parser() -> Parser:
     add(
         "--wait-for-launcher",
         type=float,
-        default=WAIT_S,
         metavar="S",
-        help=f"seconds to wait for a new launcher after losing one (default: {WAIT_S:g})",
+        help=f"seconds to wait for a launcher, at the start and after losing one (default: {WAIT_S:g})",
     )
     return result
 
@@ -63,7 +64,9 @@ def main(argv: Sequence[str]) -> int:
     (options, unknown), command = parser().parse_known_args(argv[:at]), argv[at + 1 :]
     _check(options, unknown, command)
     key = read_key(options.key_file, remedy="copy the launcher's --key-file to this host")
-    dialling = ServiceOptions(launcher=options.launcher, wait_s=options.wait_for_launcher)
+    dialling = ServiceOptions(launcher=options.launcher)
+    if options.wait_for_launcher is not None:
+        dialling = replace(dialling, wait_s=options.wait_for_launcher, waits_for_name=True)
     service = HostService(_config(options, command), dialling, key, _note)
     service.handle_signals()
     end = service.run()
@@ -73,8 +76,9 @@ def main(argv: Sequence[str]) -> int:
 
 
 def _note(line: str) -> None:
-    with suppress(OSError):  # the terminal has gone
-        print(f"heturun: {line}", file=sys.stderr, flush=True)
+    # Unbuffered, since a line that is left for a closed terminal would change the exit status.
+    with suppress(OSError):
+        os.write(2, f"heturun: {line}\n".encode(errors="replace"))
 
 
 def _check(options: Namespace, unknown: Sequence[str], command: Sequence[str]) -> None:
@@ -95,7 +99,7 @@ def _check(options: Namespace, unknown: Sequence[str], command: Sequence[str]) -
     if options.workers is not None and options.workers < 1:
         raise UserError(f"-w {options.workers}: expected at least one worker; give e.g. -w 4")
     check_limit("-w", options.workers or 0, MAX_PROCESSES_PER_HOST)
-    if not 0 <= options.wait_for_launcher < inf:
+    if options.wait_for_launcher is not None and not 0 <= options.wait_for_launcher < inf:
         raise UserError(f"--wait-for-launcher {options.wait_for_launcher:g}: expected 0 or more seconds")
 
 

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from pipeline.placement import Placement
 
 REPLAN_OPTIONS = ("--replan-after", "--wait-for-hosts", "--listen", "--key-file")
+REPLAN_SWITCHES = ("--replan", "--start-afresh")
 EPILOG = """examples:
   heturun -w 4 python3 train.py                        four processes on this machine
   heturun -c config/w0_w1.yml python3 train_resnet.py --placement pipe_4_4 --dataset imagenet --data DIR
@@ -108,9 +109,12 @@ def _add_replan_options(parser: Parser) -> None:
     add(
         "--replan-after", type=float, metavar="S", help="seconds for which a worker must be off its speed (default: 30)"
     )
-    add("--wait-for-hosts", type=float, metavar="S", help="seconds to wait if too few hosts are left (default: 3600)")
+    add(
+        "--wait-for-hosts", type=float, metavar="S", help="seconds to wait for hosts or their snapshots (default: 3600)"
+    )
     add("--listen", type=int, metavar="PORT", help="with --replan: let hosts join at this port, with heturun join")
     add("--key-file", type=Path, metavar="FILE", help="with --listen: the key that admits hosts; created if missing")
+    add("--start-afresh", action="store_true", help="begin a new job, even if --key-file has an unfinished one")
 
 
 def main(argv: Sequence[str]) -> int:
@@ -214,11 +218,11 @@ def _with_replan_options_first(argv: Sequence[str], command: Sequence[str]) -> l
     script = find_training_script(command, Path()) if "--replan" in {*argv} else None
     if script is None:
         return list(argv)
-    names = {"--replan", *REPLAN_OPTIONS} - declared_flags(script.path)
+    names = {*REPLAN_SWITCHES, *REPLAN_OPTIONS} - declared_flags(script.path)
     moved, kept, words = list[str](), list(command[: script.position + 1]), iter(command[script.position + 1 :])
     for word in words:
         (moved if word.partition("=")[0] in names else kept).append(word)
-        moved += islice(words, word in names and word != "--replan")
+        moved += islice(words, word in names and word not in REPLAN_SWITCHES)
     return [*moved, *argv[: len(argv) - len(command)], *kept]
 
 
@@ -435,6 +439,10 @@ def _check(options: argparse.Namespace) -> None:
 def _check_listen(options: argparse.Namespace) -> None:
     if options.listen is None and options.key_file is not None:
         raise UserError("--key-file has an effect only with --listen PORT; add that, or leave it out")
+    if options.key_file is None and options.start_afresh:
+        raise UserError(
+            "--start-afresh has an effect only with --key-file, without which every job is new; leave it out"
+        )
     if options.listen is None:
         return
     if not 0 < options.listen < 65536:

@@ -27,11 +27,12 @@ PROBE_S = 1800.0  # the command may have to download its model and data
 _HOST = "newcomer-itself"
 
 
-def probe(config: HostConfig, reference: Mapping[str, Any]) -> list[list[float]]:
+def probe(config: HostConfig, reference: Mapping[str, Any], state_directory: Path | None = None) -> list[list[float]]:
     """Return the speed and the bytes of memory of each worker that the host offers.
 
     Args:
         reference: "identity", as rank 0 has published it, and "shape", the `JobShape` of that attempt.
+        state_directory: that of a joining host.
 
     Raises:
         UserError: the command fails, or has another version, model, data set or option than the job.
@@ -40,6 +41,7 @@ def probe(config: HostConfig, reference: Mapping[str, Any]) -> list[list[float]]
     with tempfile.TemporaryDirectory(prefix="heturun.probe.") as directory:
         path, log = Path(directory, "probe.json"), Path(directory, "output")
         asked = {"identity": reference["identity"], "workers": config.workers, "gpus": config.gpus}
+        asked["directory"] = None if state_directory is None else str(state_directory)
         path.write_text(json.dumps(asked))
         own = {"MASTER_ADDR": LOOPBACK, "LOCAL_WORLD_SIZE": str(max(1, config.workers)), PROBE: str(path)}
         outer = {name: value for name, value in os.environ.items() if not is_outer_job_variable(name)}

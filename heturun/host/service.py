@@ -4,12 +4,13 @@
             ◄─ probe, if it is new; refused ───
             ◄─ job: attempt and member list ───                stored on the host's disk
             ── leaving, after SIGTERM ────────►
+            ── warning, about its disk ───────►
             ◄─ end ────────────────────────────
 
     the launcher and other hosts ── requests ──► its own port, with the same key
 
-When the launcher is lost, the service dials the stored members in turn, since a new launcher may start on any of them.
-It obeys only the highest attempt number that it has seen.
+When the launcher goes without an "end", the service dials the stored members in turn, since a new launcher may start on
+any of them. It obeys only the highest attempt number that it has seen.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ from heturun.host.agents import EXIT_S, Agents
 from heturun.host.assignment import Assignment, HostConfig, number
 from heturun.host.link_speed import FILLER, measure_link, send_filler
 from heturun.host.probe import probe
-from heturun.host.state import SNAPSHOTS, StateDirectory, StoredJob, stored_jobs
+from heturun.host.state import SNAPSHOTS, StateDirectory, newest_snapshot, saved_states
+from heturun.host.stored_job import StoredJob, job_to_continue
 from pipeline.cluster import channel as wire
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.pending_connections import PendingConnections
@@ -45,9 +47,11 @@ from pipeline.cluster.snapshots.handlers import snapshot_handlers
 from pipeline.cluster.version_check import version_info
 from pipeline.errors import UserError
 
-WAIT_S = 600.0  # for a new launcher
+WAIT_S = 600.0  # for a launcher
 LEAVE_S = 300.0  # from SIGTERM to the launcher's word that this host's snapshots are safe
-DIAL_S, REDIAL_S = 2.0, 0.5
+DIAL_S = 2.0
+REDIAL_S = 0.5
+RETRY_WRITE_S = 5.0  # for the job's record, while the disk is full
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,17 +59,20 @@ class ServiceOptions:
     """How a service finds its launcher.
 
     Attributes:
-        wait_s: for a new launcher, after losing one.
+        wait_s: for a launcher, at the start and after losing one.
+        waits_for_name: also wait while the launcher's host name is unknown, which is more often a typing error.
         starter: the name of the launcher that has started the service; "" for `heturun join`.
         local_only: listen on the loopback interface only.
-        root: where the state directory goes; by default the temporary directory.
+        root, run: as for `StateDirectory`.
     """
 
     launcher: str
     wait_s: float = WAIT_S
+    waits_for_name: bool = False
     starter: str = ""
     local_only: bool = False
     root: str | None = None
+    run: str | None = None
 
 
 class Exit(NamedTuple):
@@ -84,8 +91,13 @@ class HostService:
     """
 
     def __init__(self, config: HostConfig, options: ServiceOptions, key: bytes, note: Callable[[str], None]) -> None:
-        self._config, self._options, self._key, self._note = config, options, key, note
-        self._state = StateDirectory(key, None if options.root is None else Path(options.root))
+        self._config = config
+        self._options = options
+        self._key = key
+        self._note = note
+        self._warnings: SimpleQueue[str] = SimpleQueue()  # those that the launcher has not heard yet
+        root = None if options.root is None else Path(options.root)
+        self._state = StateDirectory(key, root, run=options.run, warn=self._warn)
         self.directory = self._state.path
         self._agents = Agents(config, self.directory)
         self._listener = wire.listen(local_only=options.local_only)
@@ -98,6 +110,7 @@ class HostService:
         self._admitted = self._obeying = self._leaving = self._closed = False
         self.handlers: dict[str, requests.Handler] = {
             "ping": lambda message, channel: {"id": self._id},
+            "disk": lambda message, channel: {"problem": self._state.disk_problem()},
             "reach": self._reach,
             "link": self._link,
             FILLER: send_filler,
@@ -116,7 +129,7 @@ class HostService:
         return wire.connect(address, self._key, timeout_s=requests.CONNECT_S, lost_s=requests.SILENT_S)
 
     def handle_signals(self) -> None:
-        """Leave after a snapshot on SIGTERM, and at once on SIGINT and SIGHUP. Call it on the main thread."""
+        """Leave after a snapshot on SIGTERM and SIGHUP, and at once on SIGINT. Call it on the main thread."""
         for each in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             if each == signal.SIGTERM or signal.getsignal(each) is not signal.SIG_IGN:
                 signal.signal(each, lambda received, _: self.signalled(received))
@@ -141,21 +154,30 @@ class HostService:
 
     def _wait(self) -> Exit:
         deadline = inf
-        while True:
+        while time.monotonic() < deadline:
             try:
-                event = self._events.get(timeout=None if deadline == inf else max(0.0, deadline - time.monotonic()))
+                event = self._events.get(timeout=RETRY_WRITE_S)
             except Empty:
-                return Exit(128 + signal.SIGTERM, f"the launcher did not let this host go within {LEAVE_S:g} s")
+                with self._lock:
+                    self._state.retry_write()
+                continue
             if isinstance(event, Exit):
                 return event
             channel = self._channel
-            if event != signal.SIGTERM or channel is None or not self._admitted:
-                return Exit(128 + event, f"ended by {signal.Signals(event).name}")
+            signal_name = signal.Signals(event).name
+            if event == signal.SIGINT or channel is None or not self._obeying:
+                return Exit(128 + event, f"ended by {signal_name}")
             if not self._leaving:
-                self._leaving, deadline = True, time.monotonic() + LEAVE_S
-                self._note("SIGTERM: leaving the job after a snapshot")
+                self._leaving = True
+                deadline = time.monotonic() + LEAVE_S
+                self._note(f"{signal_name}: leaving the job after a snapshot")
                 with suppress(OSError):  # `_dial` notices
                     channel.send({"type": "leaving"})
+        return Exit(128 + signal.SIGTERM, f"the launcher did not let this host go within {LEAVE_S:g} s")
+
+    def _warn(self, text: str) -> None:
+        self._note(f"warning: {text}")
+        self._warnings.put(text)
 
     # --- the connection to the launcher
 
@@ -163,8 +185,11 @@ class HostService:
         try:
             end = self._obey(self._first_connection())
             while end is None:
-                if not self._admitted or self._leaving:
+                if self._leaving or not self._options.wait_s or (self._options.starter and not self._admitted):
                     end = Exit(1, "lost the launcher")
+                elif not self._admitted:
+                    time.sleep(REDIAL_S)
+                    end = self._obey(self._first_connection())
                 elif (channel := self._next_connection()) is None:
                     end = Exit(1, f"lost the launcher, and found no new one within {self._options.wait_s:g} s")
                 else:
@@ -176,24 +201,33 @@ class HostService:
         self._events.put(end)
 
     def _first_connection(self) -> wire.Channel:
-        address, deadline = self._options.launcher, time.monotonic() + CONNECT_S
+        """Dial the given address until a launcher answers; raise `UserError` if none does in time."""
+        address = self._options.launcher
+        wait_s = self._options.wait_s
+        if self._options.starter or not wait_s:  # the launcher is expected to be there
+            wait_s = CONNECT_S
+        deadline = time.monotonic() + wait_s
+        is_first_try = True
         while True:
             try:
                 return self.connect(address)
             except PermissionError as error:
                 raise UserError(f"{error}; copy the launcher's --key-file to this host") from None
             except OSError as error:
-                if time.monotonic() >= deadline or isinstance(error, socket.gaierror):
-                    raise UserError(
-                        f"{socket.gethostname()} cannot reach a launcher at {address}: {error.strerror or error}; "
-                        "check that it runs with --listen, and that no firewall blocks the port"
-                    ) from None
+                problem = f"{socket.gethostname()} cannot reach a launcher at {address}: {error.strerror or error}"
+                if isinstance(error, socket.gaierror) and not self._options.waits_for_name:
+                    raise UserError(f"{problem}; correct the name, or wait for it with --wait-for-launcher S") from None
+            if time.monotonic() >= deadline:
+                raise UserError(f"{problem}; check that it runs with --listen, and that no firewall blocks the port")
+            if is_first_try:
+                self._note(f"no launcher answers at {address} yet; waiting {wait_s:g} s for one")
+            is_first_try = False
             time.sleep(REDIAL_S)
 
     def _next_connection(self) -> wire.Channel | None:
         """Dial a launcher that has called, else the members in turn; return None if none answers in time."""
         started, turn = time.monotonic(), 0
-        if self._called is None and self._options.wait_s > 0 and not self._closed:
+        if self._called is None and not self._closed:
             self._note(f"lost the launcher; waiting {self._options.wait_s:g} s for a new one on any member")
         while not self._closed and time.monotonic() < started + self._options.wait_s:
             job = self._state.job
@@ -227,16 +261,28 @@ class HostService:
                 elif not self._obeying:
                     self._admitted, self._obeying, self._called = True, True, None
                     self._note(f"joined the job of {channel.peer_address} as {message['name']}")
+                while self._obeying and not self._warnings.empty():
+                    channel.send({"type": "warning", "text": self._warnings.get()})
         self._channel, self._obeying = None, False
         channel.close()
         return None
 
+    def _known_job(self) -> StoredJob | None:
+        """Return the newest record of this host's job. Another service of this host may have seen a higher attempt."""
+        job = self._state.job
+        if self._admitted:
+            return job
+        records = [state.job for state in saved_states(self._key, self.directory.parent) if state.job is not None]
+        if job is not None:
+            records = [job, *(record for record in records if record.run == job.run)]
+        return job_to_continue(records)
+
     def _hello(self, channel: wire.Channel) -> wire.ControlMessage:
-        config, job = self._config, self._state.job
-        if not self._admitted:  # another service of this host may have seen a higher attempt
-            job = max(
-                stored_jobs(self._key, self.directory.parent).values(), key=lambda each: each.attempt, default=None
-            )
+        config = self._config
+        job = self._known_job()
+        snapshot = newest_snapshot(self.directory)
+        if job is not None and snapshot is not None:
+            job = replace(job, saved=True)
         try:
             address = advertised_address(config.address, config.interface, channel.local_address)
         except ValueError as error:
@@ -256,14 +302,17 @@ class HostService:
             "directory": str(self.directory),
             "admitted": self._admitted,
             "job": None if job is None else job.to_values(),
+            "saved_step": None if snapshot is None else snapshot.step,
         }
 
     def _probe(self, message: wire.ControlMessage) -> wire.ControlMessage:
         self._note("comparing this host's model, data and options with the job's")
         try:
-            self._devices = probe(self._config, message["reference"])
+            self._devices = probe(self._config, message["reference"], self.directory)
         except UserError as error:
             return {"type": "probed", "problem": str(error)}
+        except OSError as error:
+            return {"type": "probed", "problem": f"it cannot write a temporary file ({error.strerror}); free its disk"}
         return {"type": "probed", "problem": None, "devices": self._devices}
 
     def _store(self, job: StoredJob) -> bool:

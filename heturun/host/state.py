@@ -1,138 +1,269 @@
-"""What a host keeps of a job, in a private directory that outlives its service.
+"""What a host keeps of a job, in a private directory that outlives its service and the launcher.
 
-$TMPDIR/heturun.UID.JOB.HOSTNAME.1/     JOB is derived from the key; a second service on this host has .2
-    lock         held while a service uses the directory
-    job.json     the `StoredJob`
-    job.key      the key, for a launcher that continues the job
-    snapshots/
-$TMPDIR/heturun.UID.JOB.HOSTNAME.key    the key of an unfinished job whose launcher's host has no snapshot
+    ROOT/heturun.UID.DIGEST.HOSTNAME.1/     DIGEST stands for the key; a second service on this host has .2
+        lock         held while a service uses the directory; it names that process
+        job.json     the `StoredJob`
+        job.key      the key, for a launcher that continues the job
+        key-file     on the launcher's host: a link to its --key-file
+        snapshots/
+    ROOT/heturun.UID.DIGEST.HOSTNAME.key    the key of an unfinished job whose launcher's host has no snapshot
+
+HOSTNAME only keeps the new directories of hosts with a shared ROOT apart: snapshots belong to the service that has the
+lock. A directory with snapshots is deleted only when its own job finishes, or by `heturun jobs --delete`.
 """
 
 from __future__ import annotations
 
+import errno
 import fcntl
-import glob
-import hmac
-import json
 import os
 import shutil
 import socket
 import stat
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
 from heturun.host.keys import write_key
-from pipeline.cluster.channel import split_address
-from pipeline.cluster.snapshots.store import SnapshotStore
-from pipeline.core.io.atomic_write import atomic_replace, write_bytes
+from heturun.host.stored_job import (
+    StoredJob,
+    job_name,
+    key_digest,
+    read_record,
+    record_beside,
+    remove_record,
+    write_record,
+)
+from pipeline.cluster.snapshots.plan import TRANSIENT, SnapshotId
+from pipeline.cluster.snapshots.store import WAS_SAFE, SnapshotStore
+from pipeline.core.io.atomic_write import describe_write_error
 from pipeline.errors import UserError
 
-SNAPSHOTS, KEY_FILE, _JOB_FILE = "snapshots", "job.key", "job.json"
+SNAPSHOTS = "snapshots"
+KEY_FILE = "job.key"
+KEY_LINK = "key-file"
+JOB_FILE = "job.json"
+TEST_WRITE_BYTES = 1 << 16
 
 
-@dataclass(frozen=True, kw_only=True)
-class StoredJob:
-    """What every member stores, so that a new launcher can continue the job.
+def state_roots(environment: Mapping[str, str]) -> list[Path]:
+    """Return where state directories are looked for. A new one goes into the first place that can hold it."""
+    roots = []
+    if environment.get("TMPDIR"):
+        roots.append(Path(environment["TMPDIR"]))
+    state_home = Path(environment.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
+    if state_home.is_absolute():  # a container's user may have no home directory
+        roots.append(state_home / "heturun")
+    roots.append(Path("/var/tmp"))
+    # Release 0.2.0 used Python's temporary directory.
+    roots += [Path(environment[name]) for name in ("TEMP", "TMP") if environment.get(name)]
+    roots.append(Path("/tmp"))
+    return list(dict.fromkeys(Path(os.path.realpath(root)) for root in roots))
+
+
+@dataclass(frozen=True)
+class SavedState:
+    """What a state directory held when it was read.
 
     Attributes:
-        run: a random name, which tells this job from an earlier one with the same key.
-        attempt: the highest attempt number.
-        port: the launcher's.
-        members: the address of each member's service.
-        description: the relaunch loop's JSON values.
-        reference: the model, data and options that a newcomer must have; see `heturun.host.probe`.
+        job: None if the host was never admitted, or the record is damaged.
+        snapshot: the newest of which it has a part.
     """
 
-    run: str
-    attempt: int = 0
-    port: int = 0
-    members: tuple[str, ...] = ()
-    description: Mapping[str, Any] | None = None
-    reference: Mapping[str, Any] | None = None
-
-    def to_values(self) -> dict[str, Any]:
-        return asdict(self)
+    path: Path
+    digest: str
+    job: StoredJob | None
+    snapshot: SnapshotId | None
 
     @staticmethod
-    def from_values(values: Mapping[str, Any]) -> StoredJob:
-        """The inverse of `to_values`; raises `KeyError`, `TypeError` or `ValueError` for other values."""
-        members = tuple(str(address) for address in values["members"])
-        for address in members:
-            split_address(address)
-        return StoredJob(
-            run=str(values["run"]),
-            attempt=int(values["attempt"]),
-            port=int(values["port"]),
-            members=members,
-            description=None if values["description"] is None else dict(values["description"]),
-            reference=None if values["reference"] is None else dict(values["reference"]),
-        )
+    def read(path: Path) -> SavedState:
+        digest = path.name.split(".")[2]
+        job = read_record(path / JOB_FILE, digest)
+        snapshot = newest_snapshot(path)
+        if job is not None and snapshot is not None:
+            job = replace(job, saved=True)
+        return SavedState(path, digest, job, snapshot)
+
+    @property
+    def run(self) -> str:
+        return "none" if self.job is None else self.job.run
+
+    @property
+    def name(self) -> str:
+        return job_name(self.digest, self.run)
+
+    @property
+    def has_this_host_name(self) -> bool:
+        return self.path.stem == _stem(self.digest)
+
+    def key_file(self) -> Path:
+        """Return the launcher's --key-file if it ran on this host, else this host's copy of the key."""
+        link = self.path / KEY_LINK
+        if os.path.exists(link):
+            return link.readlink()
+        return self.path / KEY_FILE
+
+    def is_in_use(self) -> bool:
+        """Return whether a service runs in the directory."""
+        try:
+            lock = _lock(self.path)
+        except OSError:  # it has just been deleted, or no service can write there
+            return False
+        if lock is not None:
+            lock.close()
+        return lock is None
+
+    def holder(self) -> str:
+        """Describe the process that uses the directory. That of a killed launcher waits unseen for a new one."""
+        with suppress(OSError):
+            if process := (self.path / "lock").read_text():
+                return process
+        return "its launcher or heturun join"
+
+    def delete(self) -> None:
+        """Delete the directory and the record beside its key file; raises `OSError`, also if a service uses it."""
+        lock = _lock(self.path)
+        if lock is None:
+            raise OSError(errno.EBUSY, "a service uses it")
+        remove_record(record_beside(self.key_file()), self.digest, self.run)
+        _remove(self.path, lock)
+
+
+def saved_states(key: bytes | None = None, root: Path | None = None) -> list[SavedState]:
+    """Return this user's state directories for `key`, or for all keys. `root` is a further place to look in."""
+    digest = "*" if key is None else key_digest(key)
+    states = []
+    for place in _roots(root):
+        with suppress(OSError):  # this user may not read it
+            paths = sorted(place.glob(f"heturun.{os.getuid()}.{digest}.*"))
+            states += [SavedState.read(path) for path in paths if _is_private(path)]
+    return states
 
 
 class StateDirectory:
-    """The first of this host's directories for `key` that no other service uses; it is locked until `close`.
+    """A service's directory, locked until `close`: the free one with the key's newest snapshot, else an empty one.
 
     Args:
-        root: where the directories are; by default the temporary directory.
+        root: a place that goes before those of `state_roots`.
+        run: the job that the service will work for, if that is known; the snapshots of others are then left alone.
+        warn: prints a line.
 
     Raises:
-        UserError: it cannot be created.
+        UserError: no directory can be created.
     """
 
-    def __init__(self, key: bytes, root: Path | None = None) -> None:
+    def __init__(self, key: bytes, root: Path | None, *, run: str | None = None, warn: Callable[[str], None]) -> None:
         self._key = key
-        for number in count(1):
-            self.path = (root or Path(tempfile.gettempdir())) / f"{_prefix(key)}{number}"
+        self._digest = key_digest(key)
+        self._warn = warn
+        self._write_has_failed = False
+        self.path, self._lock = self._lock_saved(root, run) or self._lock_empty(root)
+        with suppress(OSError):  # the disk is full
+            self._lock.truncate(0)
+            os.write(self._lock.fileno(), f"process {os.getpid()} on {socket.gethostname()}".encode())
+        self.job = SavedState.read(self.path).job
+        if self.job is not None and run not in (None, self.job.run):
+            self.job = None
+
+    def _lock_saved(self, root: Path | None, run: str | None) -> tuple[Path, IO[str]] | None:
+        candidates = [
+            (state.job.started_at, state.snapshot, state.has_this_host_name, -position, state.path)
+            for position, state in enumerate(saved_states(self._key, root))
+            if state.job is not None and state.snapshot is not None and run in (None, state.run)
+        ]
+        for candidate in sorted(candidates, reverse=True):
+            path = candidate[-1]
             try:
-                self.path.mkdir(mode=0o700, exist_ok=True)
-                lock = _lock(self.path)
+                lock = _lock(path)
             except OSError as error:
-                raise UserError(f"cannot create {self.path}: {error.strerror}; set TMPDIR to a local disk") from None
+                self._warn(f"cannot use the snapshots in {path}: {error.strerror}")
+                continue
             if lock is not None:
-                self._lock: IO[str] = lock
-                break
-        self.job = _read(self.path)
+                return path, lock
+        return None
+
+    def _lock_empty(self, root: Path | None) -> tuple[Path, IO[str]]:
+        problems: list[str] = []
+        for place in _roots(root):
+            try:
+                path, lock = _create(place, _stem(self._digest))
+            except OSError as error:
+                problems.append(f"cannot keep snapshots in {place}: {error.strerror}")
+                continue
+            if problems:
+                self._warn(f"{problems[0]}; using {place}")
+            return path, lock
+        raise UserError(f"{problems[0]}; set TMPDIR to a local disk")
 
     def store(self, job: StoredJob) -> None:
-        """Replace the stored job. The snapshots of another run are deleted, since no launcher may load them."""
+        """Replace the stored job. If it cannot be written, it is kept in memory, with a warning.
+
+        Raises:
+            UserError: the directory has snapshots of another job, which this one would load or delete.
+        """
         if self.job is None or self.job.run != job.run:
-            shutil.rmtree(self.path / SNAPSHOTS, ignore_errors=True)
-            write_key(self.path / KEY_FILE, self._key)
+            if newest_snapshot(self.path) is not None:
+                raise UserError(f"{self.path} has snapshots of another job with this key; see heturun jobs")
+            store = SnapshotStore(self.path / SNAPSHOTS)
+            for unwritten in store.snapshots():
+                store.delete(unwritten)
+            (store.directory / WAS_SAFE).unlink(missing_ok=True)
         self.job = job
-        with atomic_replace(str(self.path / _JOB_FILE), self.path / _JOB_FILE) as temporary:
-            write_bytes(temporary, json.dumps(job.to_values()).encode())
+        self._write(job)
+
+    def _write(self, job: StoredJob) -> None:
+        try:
+            write_record(self.path / JOB_FILE, job, self._digest)
+            if not (self.path / KEY_FILE).exists():
+                write_key(self.path / KEY_FILE, self._key)
+        except UserError as error:
+            if not self._write_has_failed:
+                self._warn(f"{error}; the host stays in the job")
+            self._write_has_failed = True
+        else:
+            self._write_has_failed = False
+
+    def retry_write(self) -> None:
+        """Write the stored job if it is only in memory."""
+        if self._write_has_failed and self.job is not None:
+            self._write(self.job)
+
+    def disk_problem(self) -> str | None:
+        """Return why not even a small file can be written to the directory, or None."""
+        try:
+            with tempfile.TemporaryFile(dir=self.path) as file:
+                file.write(bytes(TEST_WRITE_BYTES))
+        except OSError as error:
+            return describe_write_error(error, self.path)
+        return None
 
     def close(self, *, finished: bool) -> None:
         """Unlock the directory; delete it if the job has finished, or if it holds no snapshot."""
-        if finished or not has_snapshots(self.path):
-            shutil.rmtree(self.path, ignore_errors=True)
-        self._lock.close()
-        if finished:
-            with suppress(OSError):  # only `preserve_key` writes this file
-                _key_file_beside(self.path, self._key).unlink()
-        for path in stored_jobs(self._key, self.path.parent) if finished else ():  # of services that have left
-            with suppress(OSError):  # another service is deleting it too
-                if not is_in_use(path):
-                    shutil.rmtree(path, ignore_errors=True)
+        if not finished and newest_snapshot(self.path) is not None:
+            self.retry_write()
+            self._lock.close()
+            return
+        with suppress(OSError):  # `heturun jobs` lists what is left
+            _remove(self.path, self._lock)
+        if not finished or self.job is None:
+            return
+        for state in saved_states(self._key, self.path.parent):  # of services that have left
+            if state.run == self.job.run:
+                with suppress(OSError):  # its own service deletes it, or another one does
+                    state.delete()
+        for preserved_key in self.path.parent.glob(f"heturun.{os.getuid()}.{self._digest}.*.key"):
+            preserved_key.unlink(missing_ok=True)
 
 
-def stored_jobs(key: bytes, root: Path | None = None) -> dict[Path, StoredJob]:
-    """Return what the directories of this host hold for `key`."""
-    paths = (root or Path(tempfile.gettempdir())).glob(f"{glob.escape(_prefix(key))}[0-9]*")
-    return {path: job for path in sorted(paths) if _is_private(path) and (job := _read(path)) is not None}
-
-
-def is_in_use(path: Path) -> bool:
-    """Return whether a service runs in a state directory."""
-    lock = _lock(path)
-    if lock is not None:
-        lock.close()
-    return lock is None
+def link_key_file(directory: Path, key_file: Path) -> None:
+    """Note the launcher's key file in its host's state directory, for `heturun jobs`."""
+    with suppress(OSError):  # the job does not need the link
+        (directory / KEY_LINK).unlink(missing_ok=True)
+        (directory / KEY_LINK).symlink_to(key_file.absolute())
 
 
 def preserve_key(key: bytes, directory: Path) -> Path:
@@ -140,31 +271,66 @@ def preserve_key(key: bytes, directory: Path) -> Path:
 
     A state directory without snapshots is deleted, so the key is then written beside it.
     """
-    if has_snapshots(directory):
+    if newest_snapshot(directory) is not None:
         return directory / KEY_FILE
-    write_key(path := _key_file_beside(directory, key), key)
+    path = directory.with_suffix(".key")
+    write_key(path, key)
     return path
 
 
-def _key_file_beside(directory: Path, key: bytes) -> Path:
-    return directory.with_name(f"{_prefix(key)}key")
+def newest_snapshot(directory: Path) -> SnapshotId | None:
+    """Return the newest snapshot of which a state directory has a part, even one that this version cannot read."""
+    store = SnapshotStore(directory / SNAPSHOTS)
+    for snapshot in sorted(store.snapshots(), reverse=True):
+        with suppress(FileNotFoundError):  # it has just become obsolete
+            if not snapshot.token.startswith(TRANSIENT) and any(store.folder(snapshot).glob("part-*.json")):
+                return snapshot
+    return None
 
 
-def has_snapshots(directory: Path) -> bool:
-    """Return whether a state directory holds a part of any snapshot."""
-    return any(SnapshotStore(directory / SNAPSHOTS).inventory().values())
+def _roots(first: Path | None) -> list[Path]:
+    roots = state_roots(os.environ)
+    if first is None:
+        return roots
+    return list(dict.fromkeys([first, *roots]))
 
 
-def _prefix(key: bytes) -> str:
-    return f"heturun.{os.getuid()}.{hmac.digest(key, b'state directory', 'sha256').hex()[:16]}.{socket.gethostname()}."
+def _stem(digest: str) -> str:
+    return f"heturun.{os.getuid()}.{digest}.{socket.gethostname()}"
+
+
+def _create(root: Path, stem: str) -> tuple[Path, IO[str]]:
+    """Lock the first directory STEM.N that is free and has no snapshot; create it if it is missing."""
+    root.mkdir(mode=0o700, parents=True, exist_ok=True)
+    numbers = count(1)
+    while True:
+        path = root / f"{stem}.{next(numbers)}"
+        with suppress(FileExistsError):
+            path.mkdir(mode=0o700)
+            if not _is_private(path):
+                path.rmdir()
+                raise OSError(errno.EPERM, "its file system keeps no directory private")
+        lock = _lock(path)
+        if lock is None:
+            continue
+        if newest_snapshot(path) is None:
+            return path, lock
+        lock.close()
+
+
+def _remove(path: Path, lock: IO[str]) -> None:
+    with lock:
+        shutil.rmtree(path, ignore_errors=True)
+    with suppress(FileNotFoundError):
+        path.rmdir()  # NFS keeps a directory while a file in it is open
 
 
 def _is_private(path: Path) -> bool:
     try:
-        found = path.lstat()
+        status = path.lstat()
     except FileNotFoundError:  # its service has just deleted it
         return False
-    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid() and not found.st_mode & 0o077
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid() and not status.st_mode & 0o077
 
 
 def _lock(path: Path) -> IO[str] | None:
@@ -174,14 +340,9 @@ def _lock(path: Path) -> IO[str] | None:
     file = (path / "lock").open("a")
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
+    except OSError as error:
         file.close()
-        return None
+        if isinstance(error, BlockingIOError):
+            return None
+        raise
     return file
-
-
-def _read(path: Path) -> StoredJob | None:
-    try:
-        return StoredJob.from_values(json.loads((path / _JOB_FILE).read_text()))
-    except (OSError, KeyError, TypeError, ValueError):  # the host was never admitted, or the file is damaged
-        return None

@@ -12,7 +12,7 @@ from typing import Any
 
 from heturun.host import requests
 from heturun.host.assignment import ip_address, name, number
-from heturun.host.state import StoredJob
+from heturun.host.stored_job import StoredJob, job_name
 from heturun.launch.cluster_config import GpuSpec, Node
 from heturun.launch.hosts import LOCAL
 from pipeline.cluster import channel as wire
@@ -30,9 +30,11 @@ class Member:
         starter: the launcher that has started its service; "" if it has joined by itself.
         directory: its state directory.
         stored: the job that it had stored when it dialled.
+        saved_step: that of its newest snapshot at that time, if it had one.
         was_admitted: its service has been a member before, under this launcher or another.
         speeds, memory: FLOP/s and bytes for each worker of a host that has joined by itself.
         leaving: it has received SIGTERM, and waits to be released.
+        disk_problem: why it could not write to its state directory before the last attempt.
     """
 
     node: Node
@@ -47,7 +49,9 @@ class Member:
     was_admitted: bool
     speeds: tuple[float, ...] | None = None
     memory: tuple[float, ...] | None = None
+    saved_step: int | None = None
     leaving: bool = False
+    disk_problem: str | None = None
 
     @property
     def name(self) -> str:
@@ -74,6 +78,7 @@ class Member:
             starter=str(hello["starter"]),
             directory=str(hello["directory"]),
             stored=None if hello["job"] is None else StoredJob.from_values(hello["job"]),
+            saved_step=None if hello["saved_step"] is None else number(hello["saved_step"]),
             was_admitted=hello["admitted"] is True,
         )
         member.set_devices(hello["devices"])
@@ -109,6 +114,20 @@ def free_name(wanted: str, hostname: str, taken: Collection[str]) -> str:
     """
     base = hostname if wanted == LOCAL else wanted
     return next(each for each in (base if at == 1 else f"{base}-{at}" for at in count(1)) if each not in taken)
+
+
+def why_other_job(member: Member, job: StoredJob, digest: str) -> str | None:
+    """Return why a host with the snapshots of another job under the same key is refused, with the remedies."""
+    if member.stored is None or member.stored.run == job.run or member.saved_step is None:
+        return None
+    brought = job_name(digest, member.stored.run)
+    running = job_name(digest, job.run)
+    return (
+        f"it has step {member.saved_step} of the unfinished job {brought}, but the launcher runs job {running} with "
+        f"the same key; to continue {brought}, end the launcher with Ctrl-C, run `heturun jobs --delete {running}` "
+        f"wherever that is listed, and start this host before the launcher; to give it up, run `heturun jobs --delete "
+        f"{brought}` on this host, and join again"
+    )
 
 
 def why_unreachable(newcomer: Member, members: Sequence[Member], key: bytes) -> str | None:

@@ -4,7 +4,7 @@
 
 stdout or stderr is closed or full      printing there stops; the job and its logs continue
 stdout or stderr is not being read      lines are queued (`nonblocking_writer`)
-the pipe is broken (`| head`)           the job ends
+the pipe is broken (`| head`)           the job saves if it can, and ends
 """
 
 from __future__ import annotations

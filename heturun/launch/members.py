@@ -1,11 +1,12 @@
 """The launcher's list of hosts under --replan: it starts their services, admits newcomers, and adopts a lost job.
 
-    dials ──► key ──► version ──► reachable by all ──► model, data, options ──► member ──► lost, or released
+    dials ──► key ──► version ──► no other job's snapshots ──► reachable by all ──► model, data, options ──► member
 
 Services that this launcher has started, and members that dial again, skip the last two checks.
 
-Every member stores the job (`StoredJob`). A launcher that finds such a job under its key continues it, with a far
-higher attempt number, so the hosts obey it even if the old launcher has gone on meanwhile. There is no election.
+Every member stores the job (`StoredJob`), and once it has saved a copy lies beside the key file. A launcher that finds
+such a job under its key continues it, with a far higher attempt number, so the hosts obey it even if the old launcher
+has gone on meanwhile. There is no election.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import os
 import secrets
 import socket
 import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -22,12 +24,12 @@ from pathlib import Path
 from typing import Any
 
 from heturun.agent.main import LOOPBACK
-from heturun.host import requests, state
+from heturun.host import requests, state, stored_job
 from heturun.host.agents import EXIT_S
 from heturun.host.assignment import Assignment, JobShape, name
 from heturun.host.keys import KEY_BYTES, read_key, write_key
 from heturun.host.probe import probe
-from heturun.host.state import StoredJob
+from heturun.host.stored_job import StoredJob
 from heturun.launch import admission, hosts
 from heturun.launch.admission import Member, in_parallel, is_loopback
 from heturun.launch.backends.launchers import LaunchCommand, Routes
@@ -42,7 +44,7 @@ from pipeline.cluster.version_check import VersionChecker, version_info
 from pipeline.errors import UserError
 
 ADOPTION_STEP = 10_000  # an adopting launcher adds 1 to 2 times this, so two of them use different attempt numbers
-REDIAL_S = 2.5  # for the members of a lost launcher to dial, if this host knows nothing of them
+REDIAL_S = 5.0  # for the members of a lost launcher to dial, if this host knows nothing of them
 ADOPT_S = 15.0  # for the members that have answered a new launcher to dial it
 MAX_ABSENT = 32  # former members that stay in the stored list
 RETRY_S, AFTER_LEAVING_S = 15.0, 300.0  # before a host of the cluster file is started again
@@ -53,6 +55,7 @@ class Members:
 
     Args:
         listen, key_file: the port at which hosts may join, and the file of the key, which is created if it is missing.
+        afresh: begin a new job, even if the key has an unfinished one.
         identity: the private key for ssh.
         timeout_s: for the services of the cluster's hosts to start.
 
@@ -61,6 +64,7 @@ class Members:
         adopted: what a lost launcher has passed to `remember`, if this one continues its job.
         superseded: a launcher with a higher attempt number has the hosts.
         finished: set it once the final weights are written; the hosts then delete their snapshots.
+        paused: set it if the job is only interrupted; the hosts that have joined then wait for a new launcher.
     """
 
     def __init__(
@@ -72,6 +76,7 @@ class Members:
         identity: Path | None,
         timeout_s: float,
         note: Callable[[str], object],
+        afresh: bool = False,
     ) -> None:
         self._plan, self._key_file, self._timeout_s, self._note = plan, key_file, timeout_s, note
         local = [node for node in plan.cluster.nodes if hosts.is_here(node.host, node.address)]
@@ -82,6 +87,10 @@ class Members:
         self._key, self._name = secrets.token_bytes(KEY_BYTES), secrets.token_hex(8)
         if key_file is not None and self._had_key:
             self._key = read_key(key_file, remedy="give the name of a new file, and heturun creates a key")
+        self._digest = stored_job.key_digest(self._key)
+        self._record = None if key_file is None else stored_job.record_beside(key_file)
+        self._record_has_failed = False
+        self._afresh = afresh
         try:
             listener = wire.listen(local_only=self._local_only, port=listen or 0)
         except OSError as error:
@@ -105,7 +114,9 @@ class Members:
         self._has_begun = self._closed = self._is_open = False
         self.on_change: Callable[[], object] = lambda: None
         self.adopted: Mapping[str, Any] | None = None
-        self.superseded = self.finished = False
+        self.superseded = False
+        self.finished = False
+        self.paused = False
 
     # --- opening and closing
 
@@ -121,29 +132,58 @@ class Members:
         return self
 
     def _open(self) -> None:
-        on_disk = state.stored_jobs(self._key)
-        if self._had_key and not on_disk:
-            self._until(lambda: bool(self._stored()), REDIAL_S)
-        self._adopt([*on_disk.values(), *self._stored()])
-        root = self._take_over_own_host(is_free=not all(map(state.is_in_use, on_disk)))
-        missing = [host for host in self._nodes if host not in self._members]
-        for node in self._nodes.values():
-            own_root = root if node is self._own else None
-            threading.Thread(target=self._keep_running, args=(node, own_root), daemon=True).start()
-        self._until(lambda: all(host in self._members or host in self._failures for host in missing), self._timeout_s)
-        self._adopt(self._stored())
-        for host in (host for host in missing if host not in self._members):
-            late = (
-                f"host {host} has not answered within {self._timeout_s:g} s; check it, or give more time with --timeout"
-            )
-            if self._job is None or host == self._own.host:
-                raise UserError(self._failures.get(host, late))
-            self._note(f"{self._failures.get(host, late).partition('; ')[0]}; going on without it")
-        if self._job is not None:
-            self._note(f"adopted the job of an earlier launcher, with {', '.join(self._members)}")
+        root = None
+        if self._afresh:
+            self._begin_job()
+        elif self._had_key:
+            on_disk = state.saved_states(self._key)
+            records = [job for job in (self._recorded(), *(saved.job for saved in on_disk)) if job is not None]
+            if not records:
+                self._until(lambda: bool(self._stored()), REDIAL_S)
+            self._adopt([*records, *self._stored()])
+            is_free = any(saved.has_this_host_name and not saved.is_in_use() for saved in on_disk)
+            root = self._take_over_own_host(is_free=is_free)
+        failures = self._start_services(root)
+        self._adopt(self._stored())  # a host of the cluster file may have the job
+        is_new = self._afresh or self._job is None
+        for host, failure in failures.items():
+            if is_new or host == self._own.host:
+                raise UserError(failure)
+            self._note(f"{failure.partition('; ')[0]}; going on without it")
+        if self._job is None:
+            self._begin_job()
+        if self._afresh and (abandoned := self._recorded()) is not None:
+            self._remove_record(abandoned)
+        self._is_open = True
+        self._announce(is_new=is_new)
+
+    def _begin_job(self) -> None:
         with self._changed:
-            self._job, self._is_open = self._job or StoredJob(run=secrets.token_hex(8)), True
+            self._job = StoredJob(run=secrets.token_hex(8), started_at=time.time())
             self._update()
+
+    def _start_services(self, own_root: str | None) -> dict[str, str]:
+        """Start the services of the cluster's hosts, and return why those that have not answered are missing."""
+        missing = self._missing()
+        for node in self._nodes.values():
+            root = own_root if node is self._own else None
+            threading.Thread(target=self._keep_running, args=(node, root), daemon=True).start()
+        self._until(lambda: all(host in self._members or host in self._failures for host in missing), self._timeout_s)
+        late = f"has not answered within {self._timeout_s:g} s; check it, or give more time with --timeout"
+        return {host: self._failures.get(host, f"host {host} {late}") for host in missing if host not in self._members}
+
+    def _announce(self, *, is_new: bool) -> None:
+        """Say which job this is, whether it starts at step 0, and how hosts join it."""
+        assert self._job is not None
+        job_name = stored_job.job_name(self._digest, self._job.run)
+        if not is_new:
+            self._note(f"adopted the job {job_name} of an earlier launcher, with {', '.join(self._members)}")
+        if not self._job.saved:
+            reason = "is new" if is_new else "has no snapshot"
+            self._note(f"job {job_name} {reason}: it starts at step 0, unless the script loads a checkpoint")
+        others = {saved.name for saved in state.saved_states() if saved.snapshot is not None} - {job_name}
+        if is_new and others:
+            self._note(f"this host keeps the snapshots of {len(others)} unfinished job(s); heturun jobs lists them")
         if self._key_file is not None:
             address = wire.join_address(socket.gethostname(), self._port)
             self._note(f"hosts can join with: heturun join {address} --key-file {self._key_file} -- COMMAND")
@@ -152,20 +192,26 @@ class Members:
         with self._changed:
             return [member.stored for member in self._connected if member.stored is not None]
 
-    def _adopt(self, stored: Sequence[StoredJob]) -> None:
+    def _adopt(self, records: Sequence[StoredJob]) -> None:
         """Continue the newest of these jobs, if there is one: compare it with the command, and call its members."""
-        if self._job is not None or not stored:
+        job = stored_job.job_to_continue(records)
+        if self._job is not None or job is None:
             return
-        job = max(stored, key=lambda each: each.attempt)
+        job = _for_version(job, self._version["edition"])
         if job.reference is not None:
             shape = {**job.reference["shape"], "switches": []}  # this launcher's own must be the job's
             try:
                 probe(replace(host_config(self._plan, self._own), workers=0), {**job.reference, "shape": shape})
             except UserError as error:
                 other = f"--key-file {self._key_file} is that of an unfinished job, which this host cannot continue"
-                raise UserError(f"{other}: {error}; for a new job, give a new key file") from None
+                raise UserError(f"{other}: {error}; for a new job, give a new key file or --start-afresh") from None
         with self._changed:
-            self._job, self.adopted = replace(job, attempt=_outranking(job.attempt)), job.description
+            self._job = replace(job, attempt=_outranking(job.attempt))
+            self.adopted = job.description
+            for member in self.alive():
+                # Its service was started before the job was known. The next one takes another directory.
+                if admission.why_other_job(member, job, self._digest):
+                    self._end(member, 1, "its directory has the snapshots of another job")
             self._update()
         answers = in_parallel(self._call, job.members)
         silent = [address for address, answer in zip(job.members, answers, strict=True) if answer is None]
@@ -206,7 +252,8 @@ class Members:
             pause_s = self._pauses.pop(node.host, 0.0)
             if pause_s is None or self.superseded or self._until(lambda: self._closed, pause_s):
                 return
-            why = self._starter.run(node, local_only=self._local_only, root=root)
+            run = None if self._job is None else self._job.run
+            why = self._starter.run(node, local_only=self._local_only, root=root, run=run)
             with self._changed:
                 self._failures.setdefault(node.host, why)
                 self._changed.notify_all()
@@ -214,11 +261,14 @@ class Members:
 
     def __exit__(self, *_: object) -> None:
         with self._changed:
-            self._closed, connected = True, list(self._connected)
+            self._closed = True
+            connected = list(self._connected)
             self._changed.notify_all()
         self._pending.close()
+        if self.finished and self._job is not None:
+            self._remove_record(self._job)
         text = "the job has finished" if self.finished else "the job has ended early; its launcher says why"
-        ended = [each for each in connected if not self.superseded and (self._is_open or each.starter == self._name)]
+        ended = [member for member in connected if self._ends_with_launcher(member)]
         for member in ended:
             self._end(member, 0 if self.finished else 1, text)
         self._until(lambda: self._connected.isdisjoint(each for each in ended if each.name in self._nodes), 2 * EXIT_S)
@@ -227,14 +277,54 @@ class Members:
         if not self.superseded:
             self._starter.close(1.0)
 
+    def _ends_with_launcher(self, member: Member) -> bool:
+        """Return whether a host's service exits now. The others find the connection closed, and wait for a launcher."""
+        if self.superseded:
+            return False
+        if member.starter == self._name:  # the same command starts it again
+            return True
+        if not self._is_open:
+            return False
+        is_of_cluster = bool(member.starter) and member.name in self._nodes
+        return self.finished or is_of_cluster or not self.paused
+
     def how_to_continue(self) -> list[str]:
         """Return a line for the user of a job that ends early, and whose hosts keep snapshots."""
-        if self.finished or self.superseded or (own := self._members.get(self._own.host)) is None:
+        own_host = self._members.get(self._own.host)
+        if self.finished or self.superseded or own_host is None:
             return []
-        key_file = self._key_file or state.preserve_key(self._key, Path(own.directory))
-        again = f"run the job again with --listen {self._port} --key-file {key_file}"
-        example = f", as in {own.directory}" if state.has_snapshots(Path(own.directory)) else ""
-        return [f"heturun: the hosts keep their snapshots{example}; to continue, {again}"]
+        directory = Path(own_host.directory)
+        key_file = self._key_file or state.preserve_key(self._key, directory)
+        kept = "the hosts keep their snapshots"
+        if state.newest_snapshot(directory) is not None:
+            kept += f", as in {directory}"
+        again = "run the job again"
+        if self._afresh:
+            again += " without --start-afresh, and"
+        return [f"heturun: {kept}; to continue, {again} with --listen {self._port} --key-file {key_file}"]
+
+    # --- the record beside the key file, for a launcher whose host has lost its disk
+
+    def _recorded(self) -> StoredJob | None:
+        if self._record is None:
+            return None
+        return stored_job.read_record(self._record, self._digest)
+
+    def _write_record(self, job: StoredJob) -> None:
+        if self._record is None or not job.saved or self._closed or self.superseded:
+            return
+        try:
+            stored_job.write_record(self._record, job, self._digest)
+        except UserError as error:
+            if not self._record_has_failed:
+                self._note(
+                    f"warning: {error}; if this host loses its disk, start the other hosts before a new launcher"
+                )
+            self._record_has_failed = True
+
+    def _remove_record(self, job: StoredJob) -> None:
+        if self._record is not None:
+            stored_job.remove_record(self._record, self._digest, job.run)
 
     # --- the list
 
@@ -281,6 +371,18 @@ class Members:
                 self.superseded |= isinstance(error, requests.Superseded)
                 member.channel.close()
                 self._drop(member)
+
+        in_parallel(check, self.alive())
+
+    def check_disks(self) -> None:
+        """Find out which members have a full disk, and warn of each once. Their workers could not resume a snapshot."""
+
+        def check(member: Member) -> None:
+            with suppress(OSError):  # it is lost
+                problem = self.ask(member.name, {"type": "disk"}, timeout_s=requests.CONNECT_S).get("problem")
+                if problem and not member.disk_problem:
+                    self._note(f"warning: host {member.name} gets no worker until it can write again: {problem}")
+                member.disk_problem = problem
 
         in_parallel(check, self.alive())
 
@@ -333,11 +435,26 @@ class Members:
         """Store JSON values on all hosts, for a launcher that adopts them."""
         self._update(description=description)
 
+    @property
+    def has_saved(self) -> bool:
+        """Whether the job has ever taken a snapshot, under this launcher or another."""
+        return self._job is not None and self._job.saved
+
+    def mark_saved(self) -> None:
+        """Record that the job has a snapshot, so that no later launcher starts without it."""
+        if not self.has_saved:
+            self._update(saved=True)
+
     def observe(self, event: JobEvent, plan: ProcessPlan) -> None:
-        """Learn the job's model, data and options from the first attempt that publishes them."""
-        if isinstance(event, Published) and event.key == IDENTITY and self._job and self._job.reference is None:
-            shape, schedule = JobShape.of(plan).to_values(), json.loads(event.value)["schedule"]
-            self._update(reference={"identity": event.value, "shape": shape, "schedule": schedule})
+        """Learn the job's model, data and options from the first attempt that publishes them under this version."""
+        job = self._job
+        version = self._version["edition"]
+        if not isinstance(event, Published) or event.key != IDENTITY or job is None or job.version == version:
+            return
+        first_attempt = job.reference or json.loads(event.value)  # a relaunch may have replaced the schedule
+        shape = JobShape.of(plan).to_values()
+        reference = {"identity": event.value, "shape": shape, "schedule": first_attempt["schedule"]}
+        self._update(reference=reference, version=version)
 
     def _update(self, **changes: Any) -> None:
         """Change the stored job, and send it to all members. Lost ones stay listed: they may live, or come back."""
@@ -348,6 +465,7 @@ class Members:
                 absent = [each for each in self._job.members if wire.split_address(each)[0] not in hosts_now]
                 members = (*present, *absent[:MAX_ABSENT])
                 self._job = replace(self._job, port=self._port, members=members, **changes)
+                self._write_record(self._job)
                 for member in self._members.values():
                     with suppress(OSError):  # its thread notices
                         member.channel.send({"type": "job", "name": member.name, "job": self._job.to_values()})
@@ -408,6 +526,8 @@ class Members:
         try:
             problem = self._admit(member, name(hello["host"]))
             while problem is None and not self.superseded and (message := channel.receive()) is not None:
+                if message["type"] == "warning":
+                    self._note(f"warning: host {member.name}: {message['text']!s:.500}")
                 member.leaving |= message["type"] == "leaving"
                 self.superseded |= message["type"] == "superseded" and self._has_begun
                 self.on_change()
@@ -425,6 +545,10 @@ class Members:
         assert self._job is not None
         if member.was_admitted and member.stored is not None and member.stored.run == self._job.run:
             return self._add(member, hostname)
+        if other_job := admission.why_other_job(member, self._job, self._digest):
+            return other_job
+        if member.starter:
+            return "an earlier launcher has started its service, for another job"
         self._until(lambda: self._job is not None and self._job.reference is not None, None)
         assert self._job.reference is not None
         problem = admission.why_unreachable(member, self.alive(), self._key)
@@ -439,7 +563,11 @@ class Members:
         with self._changed:
             if self._closed:
                 raise ConnectionError("the job has ended")
-            host, job, stored = member.name, self._job, member.stored
+            host = member.name
+            job = self._job
+            stored = member.stored
+            if job is not None and (other_job := admission.why_other_job(member, job, self._digest)):
+                return other_job
             if member.starter != self._name:
                 host = admission.free_name(host, hostname, {self._own.host, *self._members})
             elif host in self._members:
@@ -451,9 +579,19 @@ class Members:
                 self._job = job if self._has_begun else replace(job, attempt=_outranking(stored.attempt))
             if not self.superseded:
                 self._members[host] = member
-                self._update()
+                self._update(saved=self.has_saved or member.saved_step is not None)
+                if host == self._own.host and self._key_file is not None:
+                    state.link_key_file(Path(member.directory), self._key_file)
         self.on_change()
         return None
+
+
+def _for_version(job: StoredJob, version: str) -> StoredJob:
+    """Return a job that expects this version of heturun from its hosts, whichever version has stopped it."""
+    if job.reference is None or job.version == version:
+        return job
+    identity = {**json.loads(job.reference["identity"]), "version": version}
+    return replace(job, reference={**job.reference, "identity": json.dumps(identity)}, version="")
 
 
 def _outranking(attempt: int) -> int:

@@ -242,7 +242,7 @@ def write_etc(net: TwoHosts, host: str) -> None:
 
 def start_sshd(net: TwoHosts, host: str) -> None:
     config, log = net.folder / f"sshd.{host}.conf", net.folder / f"sshd.{host}.log"
-    more = f"SetEnv TMPDIR={net.local}" if net.has_private_disks else ""
+    more = f"SetEnv TMPDIR={net.local}" if net.has_private_disks else f"SetEnv XDG_STATE_HOME={net.folder}"
     config.write_text(SSHD_CONFIG.format(folder=net.folder, name=host, more=more))
     argv = [str(find("sshd")), "-D", "-e", "-f", str(config)]
     with log.open("wb") as out:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import secrets
 import signal
 import socket
 import stat
@@ -10,8 +11,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ import pytest
 
 from heturun.commands.run import planned
 from heturun.host import requests
+from heturun.host.keys import write_key
 from heturun.launch.console import Console
 from heturun.launch.members import Members
 from heturun.launch.process_plan import plan_job
@@ -29,6 +30,7 @@ from pipeline.errors import UserError
 from pipeline.placement import Placement, rcpu
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, LIMIT_S, clean_environment
+from tests.helpers.local_hosts import free_port, wait_until, write_snapshot
 
 SCRIPT = """
 import json, os, pathlib, sys
@@ -46,18 +48,6 @@ pathlib.Path("started.json").write_text(json.dumps({"argv": sys.argv, **os.envir
 """
 
 
-def wait_until(done: Callable[[], object], within_s: float = LIMIT_S) -> None:
-    deadline = time.monotonic() + within_s
-    while not done():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
-
-
 class Site:
     """A launcher's directory, a second one for joining hosts, and their temporary directory."""
 
@@ -65,11 +55,11 @@ class Site:
         self.root, self.stack, self.key_file, self.notes = root, stack, root / "job.key", list[str]()
         self.port = free_port()
 
-    def members(self, model: str = "llama", *, port: int | None = None) -> Members:
+    def members(self, model: str = "llama", *, port: int | None = None, afresh: bool = False) -> Members:
         command = [sys.executable, "script.py", model, "--placement", "1x1"]
         _, self.plan = planned(["-w", "1", "--env", "HF_TOKEN=secret", *command])
         options: dict[str, Any] = {"identity": None, "timeout_s": LIMIT_S, "note": self.notes.append}
-        return Members(self.plan, listen=port or self.port, key_file=self.key_file, **options)
+        return Members(self.plan, listen=port or self.port, key_file=self.key_file, afresh=afresh, **options)
 
     def join(self, model: str = "llama", *, key_file: Path | None = None, **variables: str) -> subprocess.Popen[str]:
         options = [f"127.0.0.1:{self.port}", "--key-file", str(key_file or self.key_file)]
@@ -204,3 +194,38 @@ def test_the_key_for_continuing_outlives_a_launcher_whose_host_has_no_snapshot(s
         assert Path(members.alive()[0].directory) == directory, "its name follows from the key"
         members.finished = True
     wait_until(lambda: not site.key_file.exists())
+
+
+def test_a_host_that_starts_first_waits_for_the_launcher_and_asks_to_leave_when_its_terminal_closes(site: Site) -> None:
+    write_key(site.key_file, secrets.token_bytes(32))
+    site.stack.callback(signal.signal, signal.SIGHUP, signal.signal(signal.SIGHUP, signal.SIG_DFL))  # under nohup
+    guest = site.join()
+    assert "waiting 600 s" in guest.stderr.readline()
+    with site.members(afresh=True) as members:
+        site.attempt(members)
+        assert any("joined the job" in line for line in guest.stderr)
+        guest.stderr.close()
+        guest.send_signal(signal.SIGHUP)
+        joined = members.alive()[1]
+        wait_until(lambda: joined.leaving)
+        members.release(joined.name)
+        assert guest.wait(LIMIT_S) == 0
+
+
+def test_a_job_that_starts_afresh_refuses_the_hosts_of_the_old_one_and_keeps_its_snapshots(site: Site) -> None:
+    with site.members() as old:
+        guest = site.join()
+        site.attempt(old)
+        assert any("joined the job" in line for line in guest.stderr)
+        snapshots = [write_snapshot(Path(member.directory), 152) for member in old.alive()]
+        old.mark_saved()
+        old.paused = True
+    site.notes.clear()
+    with site.members(afresh=True) as new:
+        assert not new.has_saved
+        assert any("starts at step 0" in note for note in site.notes)
+        status, line = ending(guest)
+        assert status == 2
+        assert "it has step 152 of the unfinished job" in line
+        new.finished = True
+    assert [path.exists() for path in snapshots] == [True, True]

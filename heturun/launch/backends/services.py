@@ -61,18 +61,18 @@ class ServiceStarter:
         self._running: list[subprocess.Popen[bytes]] = []
         self._changed, self._calls, self._closed = threading.Condition(), 0, False
 
-    def run(self, node: Node, *, local_only: bool, root: str | None = None) -> str:
+    def run(self, node: Node, *, local_only: bool, root: str | None = None, run: str | None = None) -> str:
         """Run a host's service until it ends, and return why it has. See `ServiceOptions` for the keywords."""
         with self._changed:
             self._calls += 1
         try:
-            return self._run(node, local_only=local_only, root=root)
+            return self._run(node, local_only=local_only, root=root, run=run)
         finally:
             with self._changed:
                 self._calls -= 1
                 self._changed.notify_all()
 
-    def _run(self, node: Node, *, local_only: bool, root: str | None) -> str:
+    def _run(self, node: Node, *, local_only: bool, root: str | None, run: str | None) -> str:
         with tempfile.TemporaryDirectory(prefix="heturun.ssh.") as directory:
             try:
                 nodes = [node] if node is self._own else [self._own, node]
@@ -88,6 +88,7 @@ class ServiceStarter:
                 starter=self._name,
                 local_only=local_only,
                 root=root,
+                run=run,
             )
             given = {"config": asdict(host_config(self._plan, node)), "options": asdict(options)}
             with self._changed:

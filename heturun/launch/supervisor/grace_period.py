@@ -1,7 +1,7 @@
 """The launcher's part in a pre-emption: pass the signal to the workers, and give them time to save.
 
     a worker starts training with --checkpoint     agents and helpers are told to sit out SIGTERM and SIGUSR1
-    the launcher gets such a signal                the workers are asked to save; repeats are ignored
+    the launcher gets one of `SAVING_SIGNALS`      the workers are asked to save; repeats are ignored
     they have saved, one has failed, or time is up the job is stopped as on any signal
 
 The request travels over the control connections, because mpirun kills its ranks a second after it passes on SIGTERM.
@@ -15,6 +15,9 @@ from collections.abc import Callable
 from heturun.launch.events import Exited, JobEvent, Published, Signalled
 from heturun.launch.supervisor.control_server import ControlServer
 from pipeline.cluster.signals import HOLD, PREEMPT, PREEMPTED, PREEMPTION_SIGNALS, SAVES, SIGNALLED
+
+# A closed terminal or pipe reaches only the launcher, since all other processes have their own sessions and pipes.
+SAVING_SIGNALS = (*PREEMPTION_SIGNALS, signal.SIGHUP, signal.SIGPIPE)
 
 
 class GracePeriod:
@@ -38,7 +41,7 @@ class GracePeriod:
         """Return whether a signal starts the grace period or falls into it, rather than ending the job at once."""
         if self.number is not None:
             return number != signal.SIGINT
-        if stopping or number not in PREEMPTION_SIGNALS or not self._grace_s:
+        if stopping or number not in SAVING_SIGNALS or not self._grace_s:
             return False
         grace_s = max(self._grace_s.values())
         self.number, self.deadline = number, now + grace_s

@@ -5,8 +5,8 @@
                └──┘  actions of `elastic_policy`: abandon or restart a pipeline; start helpers on demand
 
 A job that is not elastic and saves checkpoints is started again after a failure, up to --max-restarts times.
-The first Ctrl-C stops the job; a second one kills it at once. SIGTERM and SIGUSR1 first let a job that
-writes checkpoints save one (`grace_period`).
+The first Ctrl-C stops the job; a second one kills it at once. SIGTERM, SIGUSR1 and a closed terminal or pipe first let
+a job that writes checkpoints save one (`grace_period`).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
     plan ──► start ──► train ──► a failure, or a drain ──► hand over snapshots ──┐
      ▲ │                 └──► plan meanwhile, if the hosts or speeds change      │
-     │ └──► the model does not fit: wait for hosts                               │
+     │ └──► the model does not fit, or a snapshot is away: wait for hosts        │
      └───────────────────────────────────────────────────────────────────────────┘
 
 Every attempt has its own processes, ports and key, so nothing of an earlier one can reach it.
@@ -10,6 +10,7 @@ Every attempt has its own processes, ports and key, so nothing of an earlier one
 
 from __future__ import annotations
 
+import os
 import secrets
 import signal
 import threading
@@ -20,6 +21,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
 from math import inf
+from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import NamedTuple, TypeVar
 
@@ -36,6 +38,7 @@ from heturun.launch.process_plan import ProcessPlan, plan_job, shown
 from heturun.launch.replanner import Launch, Replanner
 from heturun.launch.script_options import with_variable_flags
 from heturun.launch.supervisor.elastic_policy import FaultPolicy
+from heturun.launch.supervisor.grace_period import SAVING_SIGNALS
 from heturun.launch.supervisor.job import (
     CHECKPOINT,
     End,
@@ -50,6 +53,7 @@ from heturun.launch.supervisor.replanned_job import REVIEW_S, ReplannedJob
 from heturun.launch.supervisor.snapshot import JobSnapshot
 from heturun.launch.supervisor.snapshot_keeper import SnapshotKeeper
 from pipeline.core.attempt import VARIABLE, Attempt
+from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
 from pipeline.core.job_restart import CHECKPOINT_DIRECTORY
 from pipeline.core.limits import MAX_TIMEOUT_S
 from pipeline.errors import UserError
@@ -125,7 +129,7 @@ class Relauncher:
             outcome: Pause | int = self._adopt()
             try:
                 while isinstance(outcome, Pause):
-                    outcome = self._run_attempt(self._next_launch(outcome), outcome.reason)
+                    outcome = self._run_attempt(self._next_launch(outcome), outcome.reason, directory)
             except _JobEnds as end:
                 outcome, message = end.args
                 self._console.finish(*self._summary(), f"heturun: {message}; {self._last_save()}")
@@ -140,44 +144,74 @@ class Relauncher:
         try:
             self._attempt = Attempt.from_json(record["attempt"])
             self._replanner.adopt(record)
+            checkpoint = record.get("checkpoint")
+            if checkpoint is not None and os.path.isdir(checkpoint):  # so a requeue on other hosts need not wait
+                self._checkpoints[checkpoint] = None
         except (KeyError, TypeError, ValueError) as error:
-            raise UserError(f"the hosts' record of the job cannot be read ({error}); end them and start anew") from None
+            raise UserError(f"the hosts' record of the job cannot be read ({error}); give --start-afresh") from None
         return Pause("this launcher continues the job")
 
     def _remember(self) -> None:
-        self._members.remember({"attempt": self._attempt.to_json(), **self._replanner.to_values()})
+        checkpoint = next(reversed(self._checkpoints), None)
+        self._members.remember(
+            {"attempt": self._attempt.to_json(), "checkpoint": checkpoint, **self._replanner.to_values()}
+        )
 
     # --- between two attempts
 
     def _hosts(self) -> list[Member]:
         return [member for member in self._members.alive() if not member.leaving]
 
+    def _working_hosts(self) -> list[Member]:
+        """Return the hosts that may get workers. One with a full disk only serves the snapshots that it has."""
+        return [member for member in self._hosts() if not member.disk_problem]
+
+    def _availability(self) -> frozenset[tuple[str, bool]]:
+        """Return a value that changes when a host comes or goes, or its disk fills or is freed."""
+        return frozenset((member.id, bool(member.disk_problem)) for member in self._hosts())
+
     def _next_launch(self, pause: Pause) -> Launch:
         """Return the next layout once there are hosts for it and for the saved state, and number its attempt."""
-        wait_s, deadline = self._state.rules.wait_s, inf
-        tried, lack = self._names() if pause.rejected else None, "that layout does not start"
+        wait_s = self._state.rules.wait_s
+        deadline = inf
+        tried = self._availability() if pause.rejected else None
+        lack = "that layout does not start"
+        reason = pause.reason or "the job cannot start"
         while True:
             self._idle(0.0 if tried is None else REVIEW_S)
             for _ in range(2):  # a release may be under way that began during the attempt
                 self._release([member.name for member in self._members.alive() if member.leaving])
                 if self._releasing is not None:
                     self._wait_for(self._releasing)
-            if (names := self._names()) != tried:
-                self._state = self._state if deadline == inf else self._state.waited(time.monotonic())
-                launch, tried = pause.launch if tried is None else None, names
-                if launch is None or not names.issuperset(launch.placement.hosts):
-                    self._guessed = self._replanner.workload is None
-                    launch = self._wait_for(_in_background(self._replanner.proposer(self._hosts())))
-                if not (lack := self._objection(launch) or self._begin()) and launch is not None:
+            self._wait_for(_in_background(self._members.check_disks))
+            if (availability := self._availability()) != tried:
+                if deadline < inf:
+                    self._state = self._state.waited(time.monotonic())
+                names = self._names()
+                launch = self._layout(pause.launch if tried is None else None)
+                tried = availability
+                lack = self._objection(launch) or self._begin()
+                if not lack and launch is not None:
                     self._state = self._state.launched(None if self._guessed else names)
                     return launch
             elif not self._members.may_grow or not wait_s:
-                raise _JobEnds(1, f"{pause.reason}; {lack}")
+                raise _JobEnds(1, f"{reason}; {lack}")
             elif deadline == inf:
-                deadline, self._doing = time.monotonic() + wait_s, "waiting for hosts"
-                self._console.note(f"{pause.reason}; {lack}; waiting up to {wait_s:g} s for hosts; {self._last_save()}")
+                deadline = time.monotonic() + wait_s
+                self._doing = "waiting for hosts"
+                self._console.note(f"{reason}; {lack}; waiting up to {wait_s:g} s for hosts; {self._last_save()}")
             elif time.monotonic() >= deadline:
                 raise _JobEnds(1, f"{lack}, and no more came within --wait-for-hosts {wait_s:g}")
+
+    def _layout(self, intended: Launch | None) -> Launch | None:
+        """Return the intended layout if its hosts can work, else the best one for those that can."""
+        hosts = self._working_hosts()
+        if intended is not None and {member.name for member in hosts}.issuperset(intended.placement.hosts):
+            return intended
+        if not hosts:
+            return None
+        self._guessed = self._replanner.workload is None
+        return self._wait_for(_in_background(self._replanner.proposer(hosts)))
 
     def _names(self) -> frozenset[str]:
         return frozenset(member.name for member in self._hosts())
@@ -187,6 +221,9 @@ class Relauncher:
 
     def _objection(self, launch: Launch | None) -> str:
         """Return why the job may not run the planner's best layout, or ""."""
+        full = [member.name for member in self._hosts() if member.disk_problem]
+        if launch is None and full:
+            return f"the job needs free disk space on {', '.join(full)}"
         if launch is None:
             return f"{self._those_left()} cannot hold the model"
         if launch.placement.num_pipelines < self._min_replicas:
@@ -213,9 +250,35 @@ class Relauncher:
         """Wait; raise `_JobEnds` on a signal, or if this launcher has lost its hosts."""
         with suppress(Empty):
             if isinstance(event := self._events.get(timeout=seconds), Signalled):
-                raise _JobEnds(128 + event.number, f"ended by {signal.Signals(event.number).name}")
+                number = self._stop_on(event).number
+                raise _JobEnds(128 + number, f"ended by {signal.Signals(number).name}")
         if self._members.superseded:
             raise _JobEnds(1, SUPERSEDED)
+
+    def _stop_on(self, signalled: Signalled) -> Signalled:
+        """Prepare the hosts for a new launcher, unless the signal is Ctrl-C; return the signal that ends the job.
+
+        This host may be about to go with its disk, so the last snapshot gets its second copy first.
+        """
+        if signalled.number not in SAVING_SIGNALS:
+            return signalled
+        copy_s = float(self._first.env.get(GRACE_VARIABLE) or DEFAULT_GRACE_S)
+        deadline = time.monotonic() + copy_s
+        copying = _in_background(self._keeper.tend)
+        while not copying.done():
+            if time.monotonic() >= deadline:
+                self._console.note(f"the last snapshot was not copied within {copy_s:g} s; --grace S gives more time")
+                break
+            with suppress(Empty):
+                if self._events.get(timeout=0.02) == Signalled(signal.SIGINT):
+                    return Signalled(signal.SIGINT)
+        self._record_snapshot()
+        self._members.paused = True
+        return signalled
+
+    def _record_snapshot(self) -> None:
+        if self._keeper.newest is not None:
+            self._members.mark_saved()
 
     def _wait_for(self, future: Future[T]) -> T:
         while not future.done():
@@ -259,7 +322,7 @@ class Relauncher:
     def _has_begun(self) -> bool:
         return self._attempt.resumes or self._trained is not None or self._keeper.newest is not None
 
-    def _run_attempt(self, launch: Launch, reason: str) -> Pause | int:
+    def _run_attempt(self, launch: Launch, reason: str, directory: Path) -> Pause | int:
         """Run one attempt; return what follows it, or the exit status once the final message is printed."""
         if reason:
             self._reasons.append(reason)
@@ -274,23 +337,25 @@ class Relauncher:
         self._planning, self._proposal, self._batches_left = None, None, []
         self._console.add(*plan.processes)
         self._remember()
-        with private_folder() as directory:
-            job = self._job = ReplannedJob(
-                plan, routes, self._console, mpirun=None, folder=directory, rules=self._faults,
-                members=self._members, observe=self._observe, review=self._review, last_save=self._last_save,
-            )  # fmt: skip
-            try:
-                self._doing = ""
-                _forward_signals(self._signals, self._events, job.events)
-                job.start()
-                end = job.run_to_end()
-            finally:
-                job.kill_all()
-        if end is None or job.signalled is not None:
-            self._members.finished = end is None and self._keeper.is_finished()
-            end = end if end is None or isinstance(end, Signalled) else job.signalled
+        job = self._job = ReplannedJob(
+            plan, routes, self._console, mpirun=None, folder=directory, rules=self._faults,
+            members=self._members, observe=self._observe, review=self._review, last_save=self._last_save,
+        )  # fmt: skip
+        try:
+            self._doing = ""
+            _forward_signals(self._signals, self._events, job.events)
+            job.start()
+            end = job.run_to_end()
+        finally:
+            job.kill_all()
+        if end is None:
+            self._members.finished = self._keeper.is_finished()
             return job.conclude(end, summary=self._summary())
         _forward_signals(self._signals, job.events, self._events)
+        if job.signalled is not None:
+            signalled = self._stop_on(end if isinstance(end, Signalled) else job.signalled)
+            return job.conclude(signalled, summary=self._summary())
+        self._record_snapshot()
         self._doing = "planning"
         return self._after(job, end, saved)
 
@@ -348,6 +413,7 @@ class Relauncher:
             self._console.note(f"--replan: a worker's report is ignored: {error}")
         if isinstance(event, Published) and event.key == CHECKPOINT:
             self._checkpoints[event.value] = None
+            self._remember()
         elif isinstance(event, Published) and event.key == CHECKPOINT_DIRECTORY:
             self._attempt = replace(self._attempt, resumes=True)
         if before != (self._replanner.workload, self._attempt):
@@ -359,6 +425,7 @@ class Relauncher:
         assert job is not None
         if self._members.superseded:
             return Decision(Step.STOP, SUPERSEDED)
+        self._record_snapshot()
         job.drop_others([member.name for member in members])
         leaving = [member.name for member in members if member.leaving]
         situation = job.situation([member.name for member in members if not member.leaving], leaving)
@@ -373,12 +440,16 @@ class Relauncher:
             return decision
         if job.grace.number is not None:
             return None
+        if job.grace.saves and (brought := self._keeper.brought_late()) is not None:
+            self._state = self._state.draining(now, optional=False)
+            self._proposal = None
+            return Decision(Step.DRAIN, f"a host has brought the snapshot of step {brought.step}")
         if self._planning is not None:
             return self._judge(situation.lost, now)
         self._state = state
         if decision is not None and self._replanner.forecast() is not None:
             self._calibrate(job)
-            propose = self._replanner.proposer(self._hosts(), afresh=self._guessed)
+            propose = self._replanner.proposer(self._working_hosts(), afresh=self._guessed)
             self._planning = decision.reason, _in_background(propose)
         return None
 
@@ -437,6 +508,8 @@ class Relauncher:
     def _last_save(self) -> str:
         saves = [] if (newest := self._keeper.newest) is None else [f"last snapshot: step {newest.step}"]
         saves += [f"last checkpoint: {path}" for path in list(self._checkpoints)[-1:]]
+        if not saves and self._members.has_saved:
+            return "run heturun join on the hosts that have its snapshots, or give --start-afresh for a new job"
         return "; ".join(saves) or "nothing is saved"
 
     def _summary(self) -> list[str]:
@@ -470,8 +543,13 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
         identity=options.identity,
         timeout_s=faults.start_s,
         note=console.note,
+        afresh=options.start_afresh,
     )
-    with handling_signals() as signals, members, SnapshotKeeper(members, console.note) as keeper:
+    with (
+        handling_signals() as signals,
+        members,
+        SnapshotKeeper(members, console.note, adopted_at=members.attempt, has_saved=members.has_saved) as keeper,
+    ):
         return Relauncher(plan, members, keeper, console, signals, faults=faults, rules=rules, guessed=guessed).run()
 
 

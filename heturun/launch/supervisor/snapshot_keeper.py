@@ -37,12 +37,22 @@ class Hosts(Protocol):
 class SnapshotKeeper:
     """Keeps the snapshots of a job's hosts safe, in a thread that runs inside `with`. Silent hosts are skipped.
 
+    Args:
+        adopted_at: the attempt number with which this launcher has adopted the job; 0 for a new job.
+        has_saved: whether the job has taken a snapshot under an earlier launcher.
+
     Attributes:
-        newest: the newest complete snapshot at the last look.
+        newest: the complete snapshot that an attempt would have resumed at the last look.
     """
 
-    def __init__(self, hosts: Hosts, note: Callable[[str], None]) -> None:
-        self._hosts, self._note = hosts, note
+    def __init__(
+        self, hosts: Hosts, note: Callable[[str], None], *, adopted_at: int = 0, has_saved: bool = False
+    ) -> None:
+        self._hosts = hosts
+        self._note = note
+        self._adopted_at = adopted_at
+        self._has_saved = has_saved
+        self._resumed_step = 0
         self.newest: SnapshotId | None = None
         self._last_seen: dict[str, Inventory] = {}  # also of hosts that are gone
         self._was_safe = False
@@ -67,9 +77,32 @@ class SnapshotKeeper:
     def tend(self) -> None:
         """Delete what is obsolete, and make the next snapshot safe."""
         inventories = self._inventories()
-        for snapshot in plan.obsolete(inventories):
+        for snapshot in plan.obsolete(inventories) - self._not_yet_passed(inventories):
             self._ask_all([host for host, held in inventories.items() if snapshot in held], DELETE, snapshot)
         self._copy(inventories, plan.COPIES)
+
+    def _to_resume(self, inventories: Inventories) -> SnapshotId | None:
+        """Return the newest complete snapshot, or one of an earlier launcher that got further; its host came late."""
+        complete = plan.complete(inventories)
+        inherited = [snapshot for snapshot in complete if snapshot.attempt < self._adopted_at]
+        return max([*complete[:1], *inherited], key=lambda snapshot: snapshot.step, default=None)
+
+    def _not_yet_passed(self, inventories: Inventories) -> set[SnapshotId]:
+        """Return the snapshot to resume, and the furthest of an earlier launcher, whose other parts may yet come."""
+        resumable = self._to_resume(inventories)
+        if resumable is None:
+            return set()
+        inherited = [
+            snapshot for held in inventories.values() for snapshot in held if snapshot.attempt < self._adopted_at
+        ]
+        return {resumable, max([resumable, *inherited], key=lambda snapshot: snapshot.step)}
+
+    def brought_late(self) -> SnapshotId | None:
+        """Return a snapshot of an earlier launcher that is ahead of what the running attempt has resumed and saved."""
+        newest = self.newest
+        if newest is not None and newest.attempt < self._adopted_at and newest.step > self._resumed_step:
+            return newest
+        return None
 
     def hand_over(self) -> None:
         """Copy the parts that only leaving hosts hold to hosts that stay, as far as that is possible."""
@@ -84,20 +117,23 @@ class SnapshotKeeper:
             no checkpoint to resume in its place.
         """
         inventories, verified = self._inventories(), set[SnapshotId]()
-        while (newest := plan.newest_complete(inventories)) is not None and newest not in verified:
+        while (newest := self._to_resume(inventories)) is not None and newest not in verified:
             verified.add(newest)
             self._ask_all(inventories, VERIFY, newest)
             inventories = self._inventories()
         if newest is None and not has_checkpoint and self._may_return():
             return False
         known = {snapshot for held in inventories.values() for snapshot in held}
-        if (lost := max(known, default=None)) is not None and lost != newest:
+        if (lost := max(known, default=None)) is not None and lost not in plan.complete(inventories):
             instead = "no other is complete" if newest is None else f"using that of step {newest.step}"
             self._note(f"the snapshot of step {lost.step} is incomplete or damaged; {instead}")
+        self._resumed_step = 0 if newest is None else newest.step
         self._ask_all(self._alive(), BEGIN, newest, begins=attempt, peers=self._addresses(self._alive()))
         return True
 
     def _may_return(self) -> bool:
+        if self._has_saved:  # this launcher cannot know what the hosts that are away hold
+            return True
         if self._was_safe:
             return plan.newest_complete(dict(self._last_seen)) is not None
         return self._is_marked(WAS_SAFE)  # under an earlier launcher
@@ -115,7 +151,7 @@ class SnapshotKeeper:
             with suppress(AttributeError, KeyError, TypeError, ValueError):  # no inventory, so it counts as silent
                 found[host] = {SnapshotId.parse(name): set(parts) for name, parts in reply["held"].items()}
         self._last_seen |= found
-        self.newest = plan.newest_complete(found)
+        self.newest = self._to_resume(found)
         self._was_safe = self._was_safe or bool(plan.safe(found))
         return found
 

@@ -15,33 +15,20 @@ from safetensors.torch import load_file
 from tests.conftest import thorough
 from tests.helpers import joining_script
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
+from tests.helpers.local_hosts import LIMIT_S, Command, wait_until
 from tests.helpers.netns import TwoHosts, two_hosts
-from tests.integration.test_host_service import wait_until
 
-LIMIT_S = 240.0
 DIRECTORIES = {"w0": "job", "w1": "elsewhere", "w2": "job", "w3": "job"}
 LISTEN = ("--replan", "--listen", "7000", "--key-file", "job.key")
 
 
-class Command:
-    """heturun on a host, in that host's own directory, with its output in a file."""
-
-    def __init__(self, net: TwoHosts, host: str, log: Path, *arguments: str) -> None:
-        self.log, inside = log, ["sh", "-c", 'cd "$0" && exec "$@"', str(net.local / DIRECTORIES[host])]
-        with log.open("w") as output:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
-            env = clean_environment(SLOW=str(log.with_name("slow")))
-            self.process = net.run_in(host, [*inside, *HETURUN, *arguments], env=env, **streams)
-
-    def wait_for(self, pattern: str) -> re.Match[str]:
-        wait_until(lambda: re.search(pattern, self.log.read_text()) or self.process.poll() is not None, LIMIT_S)
-        found = re.search(pattern, self.log.read_text())
-        assert found is not None, self.log.read_text()
-        return found
-
-    def ends_with(self, status: int, text: str = "") -> None:
-        assert self.process.wait(LIMIT_S) == status, self.log.read_text()
-        assert text in self.log.read_text().splitlines()[-1]
+def start(net: TwoHosts, host: str, log: Path, *arguments: str) -> Command:
+    """Start heturun on a host, in that host's own directory."""
+    inside = ["sh", "-c", 'cd "$0" && exec "$@"', str(net.local / DIRECTORIES[host])]
+    with log.open("w") as output:
+        streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+        env = clean_environment(SLOW=str(log.with_name("slow")))
+        return Command(net.run_in(host, [*inside, *HETURUN, *arguments], env=env, **streams), log)
 
 
 def script(seed: int = 0, width: int = 8) -> list[str]:
@@ -68,10 +55,10 @@ def test_a_host_joins_others_are_refused_and_it_replaces_the_killed_launcher(tmp
         (folders["w1"] / "wrong.key").write_text("ab" * 32)
 
         def join(host: str, name: str, command: list[str], key: str = "job.key") -> Command:
-            return Command(net, host, tmp_path / name, "join", "w0:7000", "--key-file", key, "--", *command)
+            return start(net, host, tmp_path / name, "join", "w0:7000", "--key-file", key, "--", *command)
 
         options = ("-c", "c.yml", "-i", str(net.key), "--env", "SLOW", *LISTEN)
-        first = Command(net, "w0", tmp_path / "first", *options, *script(), "--placement", "l.py:l")
+        first = start(net, "w0", tmp_path / "first", *options, *script(), "--placement", "l.py:l")
         first.wait_for("hosts can join")
         for host in ("w1", "w3"):
             shutil.copy(folders["w0"] / "job.key", folders[host])
@@ -92,7 +79,7 @@ def test_a_host_joins_others_are_refused_and_it_replaces_the_killed_launcher(tmp
         net.switch_off("w0")
         first.process.wait(LIMIT_S)
 
-        second = Command(net, "w1", tmp_path / "second", "-w", "1", *LISTEN, *script())
+        second = start(net, "w1", tmp_path / "second", "-w", "1", *LISTEN, *script())
         guest.ends_with(0, "a launcher on this host has taken over")
         second.wait_for(r"adopted the job .*w2")
         assert int(second.wait_for(r"resumed from a snapshot after (\d+) updates")[1]) >= safe > resumed

@@ -1,4 +1,4 @@
-"""What a host accepts from the launcher, its key file and state directory, and the options of joining."""
+"""What a host accepts from the launcher, and the options of joining."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import pytest
 
 from heturun.__main__ import main
 from heturun.host.assignment import Assignment, HostConfig, JobShape
-from heturun.host.state import SNAPSHOTS, StateDirectory, StoredJob
 from pipeline.core.attempt import Attempt
 from pipeline.errors import UserError
 from pipeline.placement import Placement, rcpu
@@ -76,26 +75,6 @@ def test_a_host_refuses_paths_plugins_variables_and_ranks_that_it_has_not_offere
         start_message(shape, **changes)
 
 
-def test_a_restarted_service_finds_its_directory_and_a_second_one_gets_another(tmp_path: Path) -> None:
-    first, job = StateDirectory(KEY, tmp_path), StoredJob(run="a", attempt=7, members=("127.0.0.1:1",))
-    first.store(job)
-    (mark := first.path / SNAPSHOTS / "mark").parent.mkdir()
-    mark.touch()
-    second = StateDirectory(KEY, tmp_path)
-    assert second.path != first.path and second.job is None
-    first._lock.close()  # as if it was killed
-    again = StateDirectory(KEY, tmp_path)
-    assert (again.path, again.job) == (first.path, job)
-    again.store(replace(job, attempt=8))
-    assert mark.exists()
-    again.store(StoredJob(run="b"))
-    assert not mark.exists()
-    second.store(job)
-    second._lock.close()
-    again.close(finished=True)
-    assert list(tmp_path.iterdir()) == []
-
-
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
@@ -103,6 +82,7 @@ def test_a_restarted_service_finds_its_directory_and_a_second_one_gets_another(t
         ("-w 1 --key-file k python3", "only with --listen"),
         ("-w 1 --listen 7000 --key-file k python3", "--listen needs --replan"),
         ("-w 1 --listen 70000 --key-file k python3", "expected a port"),
+        ("-w 1 --start-afresh python3", "only with --key-file"),
         ("join localhost --key-file k -- python3", "expected HOST:PORT"),
         ("join localhost:7000 --key-file k", "nothing to run"),
         ("join localhost:7000 --key-file k python3 train.py", "put the command after --"),

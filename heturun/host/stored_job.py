@@ -1,0 +1,118 @@
+"""The record of a job, from which a new launcher continues it. Every member has a copy, and one lies beside the key."""
+
+from __future__ import annotations
+
+import hmac
+import json
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from pipeline.cluster.channel import split_address
+from pipeline.core.io.atomic_write import atomic_replace, write_bytes
+from pipeline.core.io.safe_parse import parse_json
+
+
+@dataclass(frozen=True, kw_only=True)
+class StoredJob:
+    """What a new launcher needs to continue a job.
+
+    Attributes:
+        run: a random name, which tells this job from another one with the same key.
+        started_at: when the job began, in seconds since the epoch.
+        saved: whether it has taken a snapshot, which a new launcher must wait for.
+        attempt: the highest attempt number.
+        port: the launcher's.
+        members: the address of each member's service.
+        description: the relaunch loop's JSON values.
+        reference: the model, data and options that a newcomer must have; see `heturun.host.probe`.
+        version: that of the launcher under which `reference` was published.
+    """
+
+    run: str
+    started_at: float = 0.0
+    saved: bool = False
+    attempt: int = 0
+    port: int = 0
+    members: tuple[str, ...] = ()
+    description: Mapping[str, Any] | None = None
+    reference: Mapping[str, Any] | None = None
+    version: str = ""
+
+    def to_values(self) -> dict[str, Any]:
+        return asdict(self)
+
+    @staticmethod
+    def from_values(values: Mapping[str, Any]) -> StoredJob:
+        """The inverse of `to_values`; raises `KeyError`, `TypeError` or `ValueError` for other values."""
+        members = tuple(str(address) for address in values["members"])
+        for address in members:
+            split_address(address)
+        return StoredJob(
+            run=str(values["run"]),
+            attempt=int(values["attempt"]),
+            port=int(values["port"]),
+            members=members,
+            description=None if values["description"] is None else dict(values["description"]),
+            reference=None if values["reference"] is None else dict(values["reference"]),
+            # Release 0.2.0 did not store these.
+            started_at=float(values.get("started_at", 0.0)),
+            saved=values.get("saved") is True,
+            version=str(values.get("version", "")),
+        )
+
+
+def key_digest(key: bytes) -> str:
+    """Return the digits that stand for a key in names and records, without revealing it."""
+    return hmac.digest(key, b"state directory", "sha256").hex()[:16]
+
+
+def job_name(digest: str, run: str) -> str:
+    """Return the name of a job in messages and in `heturun jobs`.
+
+    >>> job_name("3fa29c1b77aa0011", "9f01c2ab55660022")
+    '3fa29c1b-9f01'
+    """
+    return f"{digest[:8]}-{run[:4]}"
+
+
+def job_to_continue(records: Iterable[StoredJob]) -> StoredJob | None:
+    """Return the newest record of the job that began last. Jobs that have saved go before those that have not."""
+    records = list(records)
+    saved_runs = {job.run for job in records if job.saved}
+    records = [replace(job, saved=job.run in saved_runs) for job in records]
+    return max(records, key=lambda job: (job.saved, job.started_at, job.attempt), default=None)
+
+
+def record_beside(key_file: Path) -> Path:
+    """Return where a launcher records that the job of a key file is unfinished."""
+    return Path(f"{key_file}.unfinished")
+
+
+def write_record(path: Path, job: StoredJob, digest: str) -> None:
+    """Write the record of a job whose key has this digest; raises `UserError` if it cannot be written."""
+    with atomic_replace(str(path), path) as temporary:
+        temporary.touch(mode=0o600)
+        write_bytes(temporary, json.dumps({**job.to_values(), "key_digest": digest}).encode())
+
+
+def read_record(path: Path, digest: str) -> StoredJob | None:
+    """Return the job in a file; None if the file is missing or damaged, or belongs to another key."""
+    try:
+        values = parse_json(path.read_bytes())
+        job = StoredJob.from_values(values)
+    except (OSError, KeyError, TypeError, ValueError):
+        return None
+    if values.get("key_digest", digest) != digest:
+        return None
+    return job
+
+
+def remove_record(path: Path, digest: str, run: str) -> None:
+    """Remove a file if it is the record of this job."""
+    job = read_record(path, digest)
+    if job is not None and job.run == run:
+        with suppress(OSError):  # a launcher that still finds the record names the remedy
+            path.unlink()

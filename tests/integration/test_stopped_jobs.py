@@ -1,0 +1,189 @@
+"""Real jobs that stop and continue: after a closed terminal or pipe, an upgrade, or a launcher without their work."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import pty
+import re
+import shutil
+import signal
+import subprocess
+import termios
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from pipeline.checkpointing import dcp
+from tests.conftest import thorough
+from tests.helpers import replan_script
+from tests.helpers.local_hosts import LIMIT_S, RESUMED, STOPPED, Command, LocalHosts, local_hosts
+from tests.helpers.replan_script import FAST, GLOBAL_BATCH, plain_weights
+from tests.releases.stopped_jobs import stopped_job
+
+pytestmark = [pytest.mark.forkable, pytest.mark.timeout(900)]
+TRAINS = r"Batch \["
+TRAINS_WITH_GUEST = r"(?s)joined; layout .*Batch \["
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[LocalHosts]:
+    script = [replan_script.__file__, "--batch-size", str(GLOBAL_BATCH), "--microbatches", "6"]
+    script += ["--export", "weights.safetensors"]
+    with local_hosts(tmp_path, script, TERM="xterm", **{FAST: str(tmp_path / "fast")}) as hosts:
+        yield hosts
+
+
+def stop(launcher: Command) -> int:
+    """Pre-empt a launcher, and return the step that it has saved."""
+    launcher.process.terminate()
+    launcher.ends_with(128 + signal.SIGTERM)
+    return int(launcher.wait_for(STOPPED)[1])
+
+
+def finish_like_a_plain_loop(hosts: LocalHosts, launcher: Command) -> None:
+    (hosts.folder / "fast").touch()
+    launcher.ends_with(0)
+    torch.testing.assert_close(load_file(hosts.folder / "weights.safetensors"), plain_weights(), rtol=0, atol=1e-5)
+
+
+def test_a_job_with_checkpoints_saves_when_its_terminal_closes(hosts: LocalHosts) -> None:
+    def take_terminal() -> None:
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under nohup
+        fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+
+    window, terminal = pty.openpty()
+    streams = dict.fromkeys(("stdin", "stdout", "stderr"), terminal)
+    arguments = ["-w", "1", *hosts.script, "--checkpoint", "saved"]
+    launcher = hosts.start("home", *arguments, start_new_session=True, preexec_fn=take_terminal, **streams)
+    os.close(terminal)
+    with open(window, "rb") as screen:
+        assert any(b"Batch [2]" in line for line in screen)
+    assert launcher.process.wait(LIMIT_S) == 128 + signal.SIGHUP
+    assert 2 <= dcp.read_values(dcp.latest(hosts.folder / "saved"))["updates"] < replan_script.STEPS
+
+
+@thorough
+def test_two_hosts_with_one_home_directory_continue_after_a_closed_pipe_and_end_on_ctrl_c(hosts: LocalHosts) -> None:
+    first = hosts.launcher("home", stdout=subprocess.PIPE)
+    first.wait_for("hosts can join")
+    guest = hosts.join("home")
+    with first.process.stdout as pipe:
+        assert any(b"resumed from" in line for line in pipe)
+        assert any(b"Batch [" in line for line in pipe)
+    first.ends_with(128 + signal.SIGPIPE, "ended by SIGPIPE")
+    guest.wait_for("waiting")
+    steps = [max(re.findall(r"step-(\d+)", str(list(state.glob("*/*"))))) for state in hosts.states("home")]
+    assert steps == [steps[0]] * 2
+
+    second = hosts.launcher("home")
+    assert int(second.wait_for(RESUMED)[1]) == int(steps[0])
+    second.wait_for(TRAINS)
+    second.end()
+    guest.ends_with(1, "the job has ended early")
+
+    finish_like_a_plain_loop(hosts, hosts.launcher("home"))
+    assert hosts.states("home") == []
+
+
+@thorough
+def test_the_remedy_of_a_refused_host_continues_its_job(hosts: LocalHosts) -> None:
+    first = hosts.launcher("guest")
+    first.wait_for(TRAINS)
+    step = stop(first)
+    (hosts.folder / "job.key.unfinished").unlink()  # only the key is copied to the new machine
+
+    unaware = hosts.launcher("new")
+    unaware.wait_for("starts at step 0")
+    refused = hosts.join("guest")
+    refused.ends_with(2, f"it has step {step} of the unfinished job")
+    unaware.wait_for(TRAINS)
+    stop(unaware)
+
+    remedy = refused.wait_for("`heturun (.*?)`")[1]
+    hosts.start("new", *remedy.split()).ends_with(0, "deleted job")
+    hosts.join("guest").wait_for("waiting")
+    launcher = hosts.launcher("new")
+    assert int(launcher.wait_for(RESUMED)[1]) == step
+    finish_like_a_plain_loop(hosts, launcher)
+
+
+@thorough
+def test_a_job_that_has_resumed_an_old_snapshot_moves_on_to_that_of_a_late_host(hosts: LocalHosts) -> None:
+    first = hosts.launcher("guest")
+    first.wait_for(TRAINS)
+    old_step = stop(first)
+    shutil.copytree(hosts.folder / "guest", hosts.folder / "stale")
+    (hosts.folder / "fast").touch()
+    second = hosts.launcher("guest")
+    second.wait_for(r"Batch \[150\]")
+    (hosts.folder / "fast").unlink()
+    late_step = stop(second)
+
+    launcher = hosts.launcher("stale")
+    assert int(launcher.wait_for(RESUMED)[1]) == old_step
+    hosts.join("guest")
+    assert int(launcher.wait_for(f"(?s){RESUMED}.*{RESUMED}")[2]) == late_step
+    finish_like_a_plain_loop(hosts, launcher)
+
+
+@thorough
+def test_a_requeue_on_an_empty_machine_resumes_the_shared_checkpoint_without_waiting(hosts: LocalHosts) -> None:
+    hosts.script += ["--checkpoint", "saved", "--resume"]
+    first = hosts.launcher("first")
+    first.wait_for(TRAINS)
+    step = stop(first)
+    second = hosts.launcher("second", "--wait-for-hosts", "0")
+    assert int(second.wait_for(r"Batch \[(\d+)\]")[1]) == step + 1
+    finish_like_a_plain_loop(hosts, second)
+
+
+@pytest.fixture
+def small_disk(tmp_path: Path) -> Iterator[Path]:
+    disk = tmp_path / "small"
+    disk.mkdir()
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "none", disk], capture_output=True).returncode:
+        pytest.skip("needs the right to mount a file system")
+    yield disk
+    subprocess.run(["umount", "--lazy", disk], check=True)
+
+
+@thorough
+def test_a_host_whose_disk_fills_up_stays_in_the_job(small_disk: Path, hosts: LocalHosts) -> None:
+    launcher = hosts.launcher("first")
+    launcher.wait_for("hosts can join")
+    guest = hosts.join(small_disk.name)
+    launcher.wait_for(TRAINS_WITH_GUEST)
+    with suppress(OSError):
+        (small_disk / "filler").write_bytes(bytes(8 << 20))
+    stop(launcher)
+
+    # A new attempt changes the job's record, which the guest cannot write.
+    launcher = hosts.launcher("first")
+    launcher.wait_for("gets no worker until it can write again: the disk is full")
+    guest.wait_for("job.json: cannot be written: the disk is full")
+    finish_like_a_plain_loop(hosts, launcher)
+    guest.ends_with(0, "the job has finished")
+
+
+@thorough(except_cases=["fit"])
+@pytest.mark.forkable(transformers=True)
+@pytest.mark.parametrize("kind", ["fit", "trainer"])
+def test_a_job_that_release_7a7ab9a0_has_stopped_continues_at_its_step(kind: str, tmp_path: Path) -> None:
+    pytest.importorskip("transformers", minversion="5.27")
+    from tests.releases import lora_script
+
+    with stopped_job(kind, tmp_path) as job:
+        # TMP stands in for /tmp: that release kept its state there, and this one only looks there.
+        variables = {"TMP": str(job.state.parent), "HETURUN_ARGS": "--placement 2x1 --microbatches 2"}
+        with local_hosts(tmp_path, [lora_script.__file__, kind], **variables) as hosts:
+            hosts.launcher("home", "-w", "2").ends_with(0)
+    steps = [int(step) for step in (tmp_path / "steps.txt").read_text().split()]
+    assert steps[0] in (job.step, job.step + 1)  # a validation that the signal has prevented comes first
+    adapter = load_file(tmp_path / "tuned/adapter_model.safetensors")
+    torch.testing.assert_close(adapter, lora_script.plain_adapter(kind), rtol=0, atol=1e-5)
+    assert not job.state.exists()
