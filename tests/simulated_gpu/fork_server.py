@@ -41,6 +41,7 @@ def serve() -> None:
     os.dup2(2, 1)
     while sys.stdin.buffer.peek(1):
         request = pickle.load(sys.stdin.buffer)
+        sys.path[:] = request.path
         for module in request.preload:
             importlib.import_module(module)
         gc.freeze()
@@ -65,7 +66,6 @@ def _run_rank(request: Request, rank: int) -> int:
     os.dup2(log, 2)
     os.environ.clear()
     os.environ.update(request.environments[rank])
-    sys.path[:] = request.path
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR2)
     status, value, error = 0, None, None

@@ -49,13 +49,6 @@ _DEVICES = {  # of even and of odd stages; a layout merges neighbouring stages o
     "cpu": ("cpu({rank})", "cpu({rank})"),
 }
 _DUMP_S = 3.0  # for the processes of a job that hangs to print their stacks
-_PRELOAD = (
-    "pipeline.checkpointing.dcp",
-    "pipeline.datasets.synthetic",
-    "torch.utils.tensorboard",
-    "torch._dynamo",
-    "torchvision",
-)
 
 
 @dataclass(frozen=True)
@@ -154,7 +147,7 @@ def train(
         env=env,
         timeout_s=timeout_s,
         stop_on_failure=True,
-        preload=(_MODULES[script], *_PRELOAD, *(("pipeline.models.bert",) if script == "bert" else ())),
+        preload=(_MODULES[script], *(("pipeline.models.bert",) if script == "bert" else ())),
     )
     statuses = [outcome.status for outcome in outcomes]
     status = next(filter(None, statuses), None if None in statuses else 0)

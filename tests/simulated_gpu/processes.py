@@ -21,6 +21,16 @@ from tests.simulated_gpu.fork_server import Request
 from tests.simulated_gpu.machine import DEFAULT, Machine
 from tests.simulated_gpu.support import require_support
 
+# What most ranks import, some of it only while they train. These imports take longer than the jobs.
+PRELOAD = (
+    "pipeline.api.fit",
+    "pipeline.checkpointing.dcp",
+    "pipeline.datasets.synthetic",
+    "torch.utils.tensorboard",
+    "torch._dynamo",
+    "torchvision",
+    "train_resnet",
+)
 _servers: list[subprocess.Popen[bytes]] = []  # at most one, shared by the tests of this process
 
 
@@ -81,7 +91,7 @@ def launch(
     Args:
         machine: None runs without the simulated GPU.
         stop_on_failure: kill the other ranks soon after one has failed.
-        preload: modules to import once before forking, and not in every rank.
+        preload: modules to import once before forking, and not in every rank; so are `PRELOAD` and the function's.
     """
     require_support()
     record_process("forked ranks with the simulated GPU")
@@ -91,6 +101,7 @@ def launch(
     shared = clean_environment(WORLD_SIZE=str(ranks), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
     environments = [{**shared, "RANK": str(rank), **(env or {})} for rank in range(ranks)]
     call = pickle.dumps((function, args))
+    preload = (*PRELOAD, *preload, function.__module__)
     with tempfile.TemporaryDirectory() as name:
         request = Request(call, environments, machine, Path(name), sys.path, timeout_s, stop_on_failure, preload)
         return [_outcome(request.folder, rank, status) for rank, status in enumerate(_ask_server(request))]
