@@ -26,7 +26,7 @@ from pipeline.models.profiler import tied_size
 from pipeline.models.registry import find_model
 from pipeline.placement import AvailableDevice, Device, Placement
 from pipeline.planning.batch_sizes import proposals_with_batch_sizes
-from pipeline.planning.device_types import CPU, kinds_of
+from pipeline.planning.device_types import CPU, describe_guesses, kinds_of
 from pipeline.planning.formatting import SimulatedPlan, device_list, left_out, options_of, reason, table, without
 from pipeline.planning.interleaving import interleaved, with_one_stage_per_worker
 from pipeline.planning.layout_time import LayoutTimes
@@ -101,7 +101,9 @@ def propose(
     chosen = options_of(plans[0].proposal, placement=f"{out}:plan_1")
     kept = without(argv, [*REPLACED, "--batch-size"] if plans[0].proposal.batch_sizes else REPLACED)
     memory = f"memory per stage of plan 1, above that of an idle process:\n{plans[0].memory}"
-    sections = [table(plans), reason(problem, plans), left_out(problem, plans[0]), memory, f"layouts: {out}"]
+    undescribed = [offer.device for offer in offers if not offer.name and offer.speed is None]
+    guesses = describe_guesses(undescribed, [entry for profile in measured for entry in profile.all_devices])
+    sections = [guesses, table(plans), reason(problem, plans), left_out(problem, plans[0]), memory, f"layouts: {out}"]
     return "\n".join(filter(None, sections)), [
         *(argument for argument in kept if argument not in _switches(settings)),
         *chosen,

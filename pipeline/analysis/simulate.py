@@ -34,7 +34,7 @@ from pipeline.hetero.slowdowns import Slowdowns, check_places
 from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import Profile, read_profile_file
 from pipeline.placement import AvailableDevice, Place, Placement
-from pipeline.planning.device_types import kinds_of
+from pipeline.planning.device_types import costs_by_rank, kinds_of
 from pipeline.planning.links import link_between
 from pipeline.replicas.elastic_collectives import make_job_rules
 from pipeline.report.plots import draw_scaling
@@ -169,7 +169,7 @@ def predict(
     costs = emulated_costs(settings, placement) if measured is None else profiled_costs(settings, placement, measured)
     job = build_job(settings, placement, costs, servers=servers, speed_between=partial(link_speed, settings, measured))
     if measured is not None:
-        job = replace(job, seconds_by_worker=_seconds_at_speed(placement, costs, measured, offers))
+        job = replace(job, seconds_by_worker=_seconds_by_worker(placement, costs, measured, offers))
     needed = [memory.total for memory in worker_memories(settings, job, costs, placement)]
     if trace is None:
         return predict_job(job, placement, memory_bytes=needed)
@@ -180,20 +180,19 @@ def predict(
     return predict_job(job, placement, memory_bytes=needed, run=run)
 
 
-def _seconds_at_speed(
+def _seconds_by_worker(
     placement: Placement, costs: StageCosts, profile: Profile, offers: Sequence[AvailableDevice]
 ) -> dict[tuple[int, int], tuple[Seconds, ...]]:
-    """Return (pipeline, worker) -> the times of all stages, on the devices to which the cluster file gives a speed."""
-    given = [each for each in offers if each.speed is not None]
-    kinds, devices = kinds_of(given, profile.all_devices, batch=profile.conditions.batch, parts=[1])
-    blocks = {device: kinds[kind].costs[1] for device, kind in devices}
-    return {
-        (each.pipeline, each.stage): tuple(
-            stage_seconds(blocks[each.device][i:j]) for i, j in stage_ranges(costs.of(each.pipeline).counts)
-        )
-        for each in placement.workers()
-        if each.device in blocks
-    }
+    """Return (pipeline, worker) -> the times of all stages on its device, at the cluster file's speed if it has one."""
+    with_speed = [offer for offer in offers if offer.speed is not None]
+    kinds, devices = kinds_of(with_speed, profile.all_devices, batch=profile.conditions.batch, parts=[1])
+    blocks_at_speed = {device: kinds[kind].costs[1] for device, kind in devices}
+    seconds = {}
+    for worker, measured in zip(placement.workers(), costs_by_rank(placement, profile), strict=True):
+        blocks = blocks_at_speed.get(worker.device, measured.costs)
+        ranges = stage_ranges(costs.of(worker.pipeline).counts)
+        seconds[worker.pipeline, worker.stage] = tuple(stage_seconds(blocks[first:end]) for first, end in ranges)
+    return seconds
 
 
 def _read_profile_file(settings: Settings, given: Path | None) -> Profile | None:

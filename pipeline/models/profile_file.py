@@ -7,7 +7,7 @@
                 "largest_bytes": 6912, "update_s": 0.0001}, ...],
      "host": "w0", "memory_bytes": 67430612992, "cores": {"spread": 0.06, "reduce_bytes_per_s": 9e8},
      "data": {"dtypes": ["float32"], "num_classes": 10},
-     "devices": [{"conditions": {...}, "costs": [...], "host": "w1"}],
+     "devices": [{"conditions": {...}, "costs": [...], "host": "w1", "gpus": [0, 2]}],
      "links": [{"from": "w0", "to": "w1", "bytes": [1, 1048576], "seconds": [0.0001, 0.009]}]}
 
 "conditions" and "costs" describe the first device, and are enough. `heturun profile` and --profile write the file;
@@ -249,6 +249,7 @@ class DeviceCosts:
         host: the device's host; "" if unknown.
         memory_bytes: the memory of the GPU, or of the host for a CPU.
         cores: present if several workers were measured on the same cores.
+        gpus: the indices of the GPUs of this kind, on a host with several kinds of device. Older files lack them.
     """
 
     conditions: Conditions
@@ -257,6 +258,7 @@ class DeviceCosts:
     memory_bytes: int | None = None
     cores: SharedCores | None = None
     data: ProfiledData | None = None
+    gpus: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -311,11 +313,12 @@ class Profile:
     memory_bytes: int | None = None
     cores: SharedCores | None = None
     data: ProfiledData | None = None
+    gpus: tuple[int, ...] = ()
 
     @property
     def all_devices(self) -> tuple[DeviceCosts, ...]:
         """The first device, followed by `devices`."""
-        first = DeviceCosts(self.conditions, self.costs, self.host, self.memory_bytes, self.cores, self.data)
+        first = DeviceCosts(self.conditions, self.costs, self.host, self.memory_bytes, self.cores, self.data, self.gpus)
         return (first, *self.devices)
 
     def link(self, source: str, target: str) -> LinkCost | None:
@@ -336,6 +339,7 @@ def profile_of(devices: Sequence[DeviceCosts], links: Sequence[LinkCost] = ()) -
         first.memory_bytes,
         first.cores,
         first.data,
+        first.gpus,
     )
 
 
@@ -391,6 +395,7 @@ def device_values(device: DeviceCosts) -> dict[str, Any]:
     costs = [{key: value for key, value in asdict(cost).items() if value is not None} for cost in device.costs]
     known: dict[str, Any] = {
         "host": device.host,
+        "gpus": list(device.gpus),
         "memory_bytes": device.memory_bytes,
         "cores": device.cores and asdict(device.cores),
     }
@@ -455,7 +460,8 @@ def _read_device(device: JsonFields, prefix: str) -> DeviceCosts:
     if "data" in device:
         data = _read_data(JsonFields(device["data"], f"{prefix}data", _keys(ProfiledData)), len(conditions.shapes))
     host = device.text("host") if "host" in device else ""
-    return DeviceCosts(conditions, costs, host, device.optional_count("memory_bytes"), cores, data)
+    memory_bytes = device.optional_count("memory_bytes")
+    return DeviceCosts(conditions, costs, host, memory_bytes, cores, data, device.counts("gpus"))
 
 
 def _read_conditions(given: JsonFields) -> Conditions:

@@ -1,4 +1,4 @@
-"""Group the available devices into kinds, and scale measured block costs to each kind."""
+"""Match devices with a profile's measurements, group them into kinds, and scale block costs to each kind."""
 
 from __future__ import annotations
 
@@ -7,12 +7,83 @@ from dataclasses import replace
 from math import inf, log
 
 from pipeline.errors import UserError
-from pipeline.models.profile_file import BlockCost, DeviceCosts
-from pipeline.placement import AvailableDevice, Device
+from pipeline.models.profile_file import BlockCost, DeviceCosts, Profile
+from pipeline.placement import LOCAL, AvailableDevice, Device, Placement
+from pipeline.planning.links import profiled_host
 from pipeline.planning.problem import DeviceKind
 
 GB = 1e9
 CPU = "cpu"  # its name in profiles
+SAME_BENCHMARK = 1.15  # the ratio within which two devices' benchmarks count as equal
+
+
+def costs_by_rank(placement: Placement, profile: Profile) -> list[DeviceCosts]:
+    """Return the measurement of each worker's device. One that the profile lacks is taken to be like its first."""
+    measured = _comparable(profile)
+    costs = []
+    for worker in placement.workers():
+        on_host = _on_host(worker.device.host, measured)
+        if on_host:
+            costs.append(_of_device(worker.device, on_host, may_be_gpu=placement.is_shape))
+        else:
+            costs.append(measured[0])
+    return costs
+
+
+def costs_of_kind(profile: Profile, host: str, name: str) -> DeviceCosts | None:
+    """Return the measurement of the kind of device with this name: from `host`, else from any host, else None."""
+    alike = [entry for entry in _comparable(profile) if entry.conditions.device == name]
+    return next(iter(_on_host(host, alike) or alike), None)
+
+
+def describe_guesses(devices: Sequence[Device], measured: Sequence[DeviceCosts]) -> str:
+    """Return a line on the devices of hosts with unequal GPUs that the profile does not identify; "" if none."""
+    guesses = []
+    for device in devices:
+        on_host = _on_host(device.host, measured)
+        gpu_names = {entry.conditions.device for entry in on_host} - {CPU}
+        if len(gpu_names) > 1 and not any(device.index in entry.gpus for entry in on_host):
+            name = _of_device(device, on_host, may_be_gpu=True).conditions.device
+            guesses.append(f"device {device.index} of {device.host} is a {name}")
+    if not guesses:
+        return ""
+    return f"assuming that {', '.join(guesses)}; if not, run heturun profile again, on all of them"
+
+
+def _comparable(profile: Profile) -> list[DeviceCosts]:
+    """Return the profile's devices that were measured under the conditions of its first."""
+    return [
+        entry
+        for entry in profile.all_devices
+        if replace(entry.conditions, device=profile.conditions.device) == profile.conditions
+        and len(entry.costs) == len(profile.costs)
+    ]
+
+
+def _on_host(host: str, measured: Sequence[DeviceCosts]) -> list[DeviceCosts]:
+    host = profiled_host(host)
+    if host == LOCAL and len({entry.host for entry in measured}) == 1:  # whatever the profiled job called it
+        return list(measured)
+    return [entry for entry in measured if entry.host == host]
+
+
+def _of_device(device: Device, on_host: Sequence[DeviceCosts], *, may_be_gpu: bool) -> DeviceCosts:
+    """Return the measurement of a device among those of its host.
+
+    Args:
+        may_be_gpu: a CPU stands for the GPU with its index, as in a shape or a cluster file without `gpus`.
+    """
+    cpus = [entry for entry in on_host if entry.conditions.device == CPU]
+    if cpus and device.kind == "cpu" and not may_be_gpu:
+        return cpus[0]
+    for entry in on_host:
+        if device.index in entry.gpus:
+            return entry
+    # A profile without indices still lists the kinds in the order of their first ranks.
+    in_order = list({entry.conditions.device: entry for entry in on_host if entry.conditions.device != CPU}.values())
+    if device.kind == "cpu" or not in_order:
+        in_order += cpus[:1]
+    return in_order[min(device.index, len(in_order) - 1)]
 
 
 def kinds_of(
@@ -64,8 +135,12 @@ def _measurements_for(offer: AvailableDevice, measured: Sequence[DeviceCosts]) -
     ):
         if fits:
             return fits, 1.0
-    there = [each for each in measured if each.host == host and not offer.name]
-    like = there or [each for each in measured if each.conditions.device == measured[0].conditions.device]
+    on_host = [] if offer.name else _on_host(host, measured)
+    candidates = on_host or measured
+    reference = candidates[0]  # to which a given speed is relative
+    if on_host and offer.speed is None:
+        reference = _of_device(offer.device, on_host, may_be_gpu=True)
+    like = [entry for entry in candidates if entry.conditions.device == reference.conditions.device]
     if offer.name and offer.speed is None:
         known = ", ".join(dict.fromkeys(each.conditions.device for each in measured))
         raise UserError(

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from pipeline.placement import Device, Placement, cpu, depths_text
 from pipeline.planning.balance import MAX_LOAD
-from pipeline.planning.device_types import CPU, resized
+from pipeline.planning.device_types import CPU, SAME_BENCHMARK, resized
 from pipeline.planning.layout_time import LayoutTimes, Pipelines
 from pipeline.planning.links import message_time
 from pipeline.planning.packing import Packer, candidates, fastest, merit, rectangle
@@ -23,7 +23,7 @@ from pipeline.planning.problem import DeviceKind, PipelinePlan, Problem
 from pipeline.planning.workload import Layout, Workload
 from pipeline.schedules.orders import SCHEDULES
 
-SAME_BENCHMARK, SAME_SPEED = 1.15, 1.03  # ratios within which benchmarks and observed speeds count as equal
+SAME_SPEED = 1.03  # the ratio within which observed speeds count as equal
 CHANGE_GAIN = 1.1  # that another schedule or size of micro-batches must bring
 IN_PLACE = 0.8  # workers keep their places while that keeps this share of the layout's efficiency without slowdowns
 LEAST_BUSY = 0.25  # of the busiest worker's time; one that computes for less tells nothing of its device's speed

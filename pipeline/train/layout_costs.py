@@ -9,8 +9,8 @@ from math import inf
 from pipeline.models.profile_file import DeviceCosts, Profile, TiedSize
 from pipeline.placement import Placement
 from pipeline.planning.balance import LayoutCosts
-from pipeline.planning.device_types import CPU
-from pipeline.planning.links import message_time, profiled_host
+from pipeline.planning.device_types import CPU, costs_by_rank
+from pipeline.planning.links import message_time
 from pipeline.planning.problem import DeviceKind, Problem, Strategy
 from pipeline.settings import Settings
 from pipeline.sync.config import SPARSELOCO_DENSITY
@@ -53,15 +53,24 @@ def _streamed_share(settings: Settings) -> float:
     return (1 + share) * SPARSELOCO_DENSITY if settings.outer == "sparseloco" else share
 
 
-def layout_costs(settings: Settings, placement: Placement, profile: Profile, tied: Sequence[TiedSize]) -> LayoutCosts:
+def layout_costs(
+    settings: Settings,
+    placement: Placement,
+    profile: Profile,
+    tied: Sequence[TiedSize],
+    by_rank: Sequence[DeviceCosts] | None = None,
+) -> LayoutCosts:
     """Return the costs of the partitions of a run on this layout.
 
-    A host that the profile has not measured under the conditions of its first device is taken to be like that device.
+    Args:
+        by_rank: the costs on each worker's device; by default as the layout and the profile suggest.
     """
-    measured = {host: _measured_on(host, profile) for host in placement.hosts}
-    distinct = list(dict.fromkeys(measured.values()))
-    kind_of = {host: distinct.index(each) for host, each in measured.items()}
-    strategy, workers, pipelines = strategy_of(settings), placement.num_stages, placement.num_pipelines
+    by_rank = by_rank or costs_by_rank(placement, profile)
+    distinct = list(dict.fromkeys(by_rank))
+    by_stage = sorted(placement.workers(), key=lambda worker: (worker.stage, worker.pipeline))
+    strategy = strategy_of(settings)
+    workers = placement.num_stages
+    pipelines = placement.num_pipelines
 
     problem = Problem(
         kinds=tuple(
@@ -73,7 +82,7 @@ def layout_costs(settings: Settings, placement: Placement, profile: Profile, tie
             )
             for each in distinct
         ),
-        devices=tuple((device, kind_of[device.host]) for row in placement.stages for device in row),
+        devices=tuple((worker.device, distinct.index(by_rank[worker.rank])) for worker in by_stage),
         strategies=(strategy,),
         tied=tuple(tied),
         recompute=settings.recompute,
@@ -85,12 +94,3 @@ def layout_costs(settings: Settings, placement: Placement, profile: Profile, tie
     rows = [tuple(range(worker * pipelines, (worker + 1) * pipelines)) for worker in range(workers)]
     spec = strategy.spec(workers)
     return LayoutCosts(problem, tuple(rows[spec.worker_of(stage)] for stage in range(spec.stages)))
-
-
-def _measured_on(host: str, profile: Profile) -> DeviceCosts:
-    first = profile.all_devices[0]
-    for each in profile.all_devices:
-        alike = replace(each.conditions, device=first.conditions.device) == first.conditions
-        if each.host == profiled_host(host) and alike and len(each.costs) == len(first.costs):
-            return each
-    return first

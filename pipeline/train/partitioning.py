@@ -56,6 +56,7 @@ def resolve_partitions(
         check_before_measuring(settings, task, collectives)
         return choose()
 
+    profile.devices.gather(collectives)
     return tuple(map(tuple, memory.ask_leader(collectives, check_and_choose)))
 
 
@@ -141,14 +142,19 @@ def balance(
     settings: Settings, memory: MemoryModel, *, profile: ProfileCache, pipeline: int | None = None
 ) -> tuple[LayoutCosts, tuple[int, ...]]:
     """Return the costs of the layout, and the best partition of the profile's blocks; they are measured only once."""
-    task, world = memory.task, memory.world
+    task = memory.task
+    world = memory.world
     _write_missing_profile(settings, task, world, profile)
     measured = profile.read() or profile.quick
     if measured is None:
         measured = profile.quick = _quick_profile(settings, task, world)
     sizes = Sizes(measured.costs, tied_size(profile.model))
-    placement = world.placement if pipeline is None else world.placement.alone(pipeline)
-    costs = layout_costs(settings, placement, measured, sizes.tied)
+    placement = world.placement
+    by_rank = profile.devices.costs_by_rank(measured, world)
+    if pipeline is not None:
+        by_rank = [by_rank[rank] for rank in placement.ranks_of(pipeline)]
+        placement = placement.alone(pipeline)
+    costs = layout_costs(settings, placement, measured, sizes.tied, by_rank)
     if memory.is_ample(settings):
         return costs, costs.balanced()
 
@@ -162,7 +168,8 @@ def _write_missing_profile(settings: Settings, task: Task, world: World, profile
     if profile.path is not None and profile.read() is None:
         check_outputs_writable([Output("profile", profile.path, "whole file")], rank=world.rank, host=world.host)
         with startup_phase(MEASURING):
-            save_profile(profile.path, profile_of([device_costs(settings, task, world.device, world.host)]))
+            measured = device_costs(settings, task, world.device, world.host)
+        save_profile(profile.path, profile_of(profile.devices.for_all_kinds(measured)))
 
 
 def _quick_profile(settings: Settings, task: Task, world: World) -> Profile:

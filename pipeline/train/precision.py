@@ -33,7 +33,7 @@ NOTABLE_OVERSHOOT = 2.0
 DIVERGING_OVERSHOOT = 200.0
 
 
-def compute_dtype(modules: Sequence[nn.Module], amp: str | None) -> torch.dtype:
+def compute_dtype(modules: Sequence[nn.Module], amp: str) -> torch.dtype:
     """Return the dtype of most of a model's matrix products under `--amp amp`."""
     autocast = AMP[amp]
     if autocast is not None:
@@ -71,7 +71,7 @@ def lacks_bfloat16(device: torch.device) -> bool:
         return False
 
 
-def warn_of_emulated_bfloat16(task: Task, amp: str | None, world: World, collectives: Collectives | None) -> None:
+def warn_of_emulated_bfloat16(task: Task, amp: str, world: World, collectives: Collectives | None) -> None:
     """Warn once for the job if a device lacks the bfloat16 it computes in. All ranks call it, except in a dry run."""
     with GENERATOR_LOCK:
         warning = _bfloat16_warning(task.model.skeletons, amp, world)
@@ -86,7 +86,7 @@ def _warn_once(warning: str) -> None:
     logger.warning(warning)
 
 
-def _bfloat16_warning(modules: Sequence[nn.Module], amp: str | None, world: World) -> str | None:
+def _bfloat16_warning(modules: Sequence[nn.Module], amp: str, world: World) -> str | None:
     if amp == "fp16":  # autocast then multiplies in float16, whatever the weights are
         return None
     on_gpu = world.device.type == "cuda"

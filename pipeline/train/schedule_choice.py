@@ -40,6 +40,8 @@ def with_schedule(
             check_before_measuring(settings, memory.task, collectives)
         return _fastest(settings, names, memory, profile)
 
+    if collectives is not None:
+        profile.devices.gather(collectives)
     return replace(settings, pipeline=memory.ask_leader(collectives, choose))
 
 

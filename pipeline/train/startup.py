@@ -198,6 +198,8 @@ def plan_and_check(
     collectives.connect()
     plan = with_launch_order(plan, needs_launch_order(settings.backend, world))  # now the same on all ranks
     warn_of_emulated_bfloat16(task, settings.amp, world, collectives)
+    if trains and not collectives.is_elastic:  # all wait for the slowest device, so name it even if nothing is balanced
+        profile.devices.gather(collectives)
     check_same_data(task, collectives)
     check_stages(plan, task, collectives)
     if trains:
@@ -222,6 +224,8 @@ def dry_run(settings: Settings, task: Task, world: World) -> None:
     chunk_loss_if_short(settings, memory, None)
     settings = with_microbatches(settings, memory, None, {} if isinstance(stored, UserError) else stored)
     profile = ProfileCache(settings, task, world.device)
+    if not elsewhere:
+        profile.devices.look_at_host(world)
     settings = with_schedule(settings, memory, None, profile=profile)
     partitions = choose_partitions(settings, task, world, profile=profile, memory=memory)
     counts, elastic = partitions[world.pipeline], settings.is_elastic_on(world.num_pipelines)

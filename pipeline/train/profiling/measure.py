@@ -43,7 +43,6 @@ from pipeline.models.profile_file import (
 from pipeline.models.profiler import (
     average_passes,
     conditions_of,
-    device_name,
     measure_passes,
     profile_blocks,
     relative_spread,
@@ -61,6 +60,8 @@ from pipeline.stage.weights import Weights
 from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.output_paths import Output, check_outputs_writable
 from pipeline.train.plan import AMP, Task, microbatch_size
+from pipeline.train.precision import warn_of_emulated_bfloat16
+from pipeline.train.profiling.device_survey import RankDevice, rank_device, with_gpu_indices
 from pipeline.train.profiling.memory_model import device_memory
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -82,16 +83,17 @@ def measure(settings: Settings, task: Task, collectives: Collectives) -> None:
         PeerLost: a process has gone away.
     """
     assert settings.measure is not None
-    path, world = Path(settings.measure), collectives.world
+    path = Path(settings.measure)
+    world = collectives.world
     if world.rank == 0:
         check_outputs_writable([Output("measure", path, "whole file")], rank=0, host=world.host)
     collectives.connect()
+    warn_of_emulated_bfloat16(task, settings.amp, world, collectives)
     slot_count = threads_per_worker(torch.get_num_threads())  # the workers of this many threads that fit on the cores
-    ranks_info = _all_gather((world.host, device_name(world.device), slot_count), collectives)
-    places, slots = (
-        [(host, device) for host, device, _ in ranks_info],
-        {host: slot_count for host, _, slot_count in ranks_info},
-    )
+    rank_devices = [RankDevice(*values) for values in _all_gather(list(rank_device(world, world.device)), collectives)]
+    slots = dict(_all_gather([world.host, slot_count], collectives))
+    places = [(device.host, device.name) for device in rank_devices]
+    _warn_of_unmeasured_gpus(world, places, collectives)
     groups = [concurrent_ranks(places, [rank], slots) for ranks in rounds(places) for rank in ranks]
     mine: list[DeviceCosts] = []
     for ranks in rounds(places):
@@ -110,11 +112,26 @@ def measure(settings: Settings, task: Task, collectives: Collectives) -> None:
             combine_measurements([passes[rank] for rank in ranks], reduce_bytes_per_s=gathered[ranks[0]]["rate"])
             for ranks in sorted(groups)
         ]
+        devices = [with_gpu_indices(device, rank_devices) for device in devices]
         profile = profile_of(devices, [link_of(link) for each in gathered for link in each["links"]])
         save_profile(path, profile)
         logger.info(format_profile(profile))
         logger.info(f"profile written to {path}")
     collectives.close()
+
+
+def _warn_of_unmeasured_gpus(world: World, places: Sequence[tuple[str, str]], collectives: Collectives) -> None:
+    """Warn of a kind of GPU that has no worker, since a plan would take it for one of the measured kinds."""
+    gpus = torch.cuda.device_count() if world.device.type == "cuda" else 0
+    names = (torch.cuda.get_device_name(index) for index in range(gpus))
+    missing = next((name for name in names if (world.host, name) not in places), None)
+    warning = None
+    if missing is not None:
+        warning = (
+            f"warning: the {missing} of {world.host} is not measured; to plan for it, give all {gpus} GPUs a worker"
+        )
+    if (warning := collectives.first_problem(warning)) is not None:
+        logger.warning(warning)
 
 
 def device_costs(settings: Settings, task: Task, device: torch.device, host: str) -> DeviceCosts:

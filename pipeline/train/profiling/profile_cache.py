@@ -13,6 +13,7 @@ from pipeline.models.profiler import load_profile
 from pipeline.models.replay.cut import CutModel
 from pipeline.settings import Settings
 from pipeline.train.plan import AMP, Task, microbatch_size
+from pipeline.train.profiling.device_survey import DeviceSurvey
 
 
 class ProfileCache:
@@ -21,6 +22,7 @@ class ProfileCache:
     Attributes:
         model: whose blocks the profile has: the task's model, or the same with each level of layers as one block.
         quick: without --profile, the quick measurement once it has been made.
+        devices: those of the other ranks, which may differ from this one.
     """
 
     def __init__(self, settings: Settings, task: Task, device: torch.device) -> None:
@@ -28,6 +30,7 @@ class ProfileCache:
         self._settings, self._task, self.model, self._device = settings, task, task.model, device
         self._profile: Profile | None = None
         self.quick: Profile | None = None
+        self.devices = DeviceSurvey(task.model, settings.amp)
 
     def costs(self) -> tuple[BlockCost, ...] | None:
         """Return the cost of every block, or None if the file is missing or has whole levels; raises as `read`."""
