@@ -1,15 +1,18 @@
 """--tf32 beside a script's own settings, and the warning about emulated bfloat16."""
 
+import os
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
 
+import heturun
 from pipeline.cluster.world import join_world
 from pipeline.settings import default_settings
 from pipeline.train.startup import set_up_device
 from tests import simulated_gpu
+from tests.helpers.tiny_task import without_plots
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
 
@@ -40,13 +43,25 @@ def test_the_flag_overrides_the_script_and_the_script_overrides_the_default(scri
     assert simulated_gpu.run(precisions, script, options) == expected
 
 
-def set_up_bf16_twice(capability):
-    torch.cuda.get_device_capability = lambda device: capability
-    set_up(amp="bf16")
-    set_up(amp="bf16")
+def train_twice_in_bfloat16(directory, capabilities):
+    from tests.simulated_gpu.streams import device_index
+
+    os.chdir(directory)
+    torch.cuda.get_device_capability = lambda device=None: capabilities[device_index(device)]
+    for _ in range(2):
+        with without_plots():
+            heturun.fit(
+                torch.nn.Linear(4, 2), (torch.ones(4, 4), torch.arange(4) % 2), batch_size=2, amp="bf16", argv=[]
+            )
 
 
-@pytest.mark.parametrize(("capability", "warnings"), [((7, 5), 1), ((8, 0), 0)])
-def test_bf16_before_ampere_gets_one_warning(capability, warnings):
-    (outcome,) = simulated_gpu.launch(1, set_up_bf16_twice, capability)
-    assert outcome.ok and outcome.output.count("only emulates bfloat16") == warnings, outcome.output
+@pytest.mark.parametrize(
+    ("capabilities", "named"), [([(7, 5), (7, 5)], ["cuda:0"]), ([(8, 0), (7, 5)], ["cuda:1"]), ([(8, 0), (8, 6)], [])]
+)
+def test_bf16_before_ampere_gets_one_warning_for_the_job(tmp_path, capabilities, named):
+    outcomes = simulated_gpu.launch(2, train_twice_in_bfloat16, tmp_path, capabilities)
+    output = "".join(outcome.output for outcome in outcomes)
+    assert all(outcome.ok for outcome in outcomes), output
+    warnings = [line for line in output.splitlines() if "only emulates bfloat16" in line]
+    assert [line.split()[1] for line in warnings] == named
+    assert all(line.endswith('leave out amp="bf16" and give amp="fp16"') for line in warnings)

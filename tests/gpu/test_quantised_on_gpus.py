@@ -10,6 +10,7 @@ import heturun
 from tests import simulated_gpu
 from tests.conftest import thorough
 from tests.helpers.tiny_llama import BATCH, llama, plain_training
+from tests.helpers.tiny_task import without_plots
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
 DATA = (torch.randn(8, 4, generator=torch.Generator().manual_seed(0)), torch.arange(8) % 4)
@@ -54,6 +55,25 @@ def test_the_state_of_a_parameter_subclass_moves_with_it(tmp_path):
         nn.functional.cross_entropy(model(DATA[0]), DATA[1]).backward()
         optimizer.step()
     assert found == [(pytest.approx(layer.bias.tolist(), abs=1e-5), "cpu") for layer in model]
+
+
+class Generating(nn.Sequential):
+    def generate(self, x):
+        return self(x)
+
+
+def generate_after_training(directory):
+    os.chdir(directory)
+    model = Generating(Layer(), Layer())
+    with without_plots():
+        result = heturun.fit(model, DATA, batch_size=8, device="cuda", argv=[])
+    generated = result.generate(DATA[0])
+    return generated, model(DATA[0]).detach()  # the second needs the scales back on the host
+
+
+def test_generation_after_fit_takes_the_scales_to_the_gpu_and_back(tmp_path):
+    generated, on_the_host = simulated_gpu.run(generate_after_training, tmp_path)
+    torch.testing.assert_close(generated, on_the_host)
 
 
 def train_llama(directory):

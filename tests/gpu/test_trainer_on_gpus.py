@@ -36,3 +36,18 @@ def test_each_stage_trains_and_evaluates_on_its_own_gpu(tmp_path):
     loss, _ = train(str(tmp_path), "stock")
     assert found == [(pytest.approx(loss, abs=1e-4), f"cuda:{rank}") for rank in range(2)]
     assert_close(weights(tmp_path / "split"), weights(tmp_path / "stock"), atol=1e-5, rtol=0)
+
+
+def train_float16_weights(directory):
+    os.environ["HETURUN_ARGS"] = "--placement 2x1"
+    run = Run("half", SimpleNamespace(output_dir=directory, seed=0, learning_rate=5e-5), stock=0)
+    trainer = causal_trainer(run, fp16=True, adam_epsilon=1e-8, use_cpu=False, dataloader_pin_memory=False)
+    trainer.model.half()
+    trainer.train()
+
+
+@thorough
+def test_float16_weights_under_fp16_are_refused_as_by_the_stock_class(tmp_path):
+    for outcome in simulated_gpu.launch(2, train_float16_weights, str(tmp_path), preload=PRELOAD):
+        assert outcome.error.startswith("UserError: AdamW would diverge on trained float16 weights"), outcome.output
+        assert outcome.error.endswith("dtype=torch.float32 and use fp16=True")

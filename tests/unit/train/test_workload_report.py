@@ -13,11 +13,12 @@ import heturun
 from heturun.launch.cluster_config import Node
 from heturun.launch.events import Published
 from heturun.launch.replanner import Launch, Replanner
-from pipeline.placement import LOCAL, cpu, grid
+from pipeline.placement import LOCAL, cpu, gpu, grid
 from pipeline.planning.replan import Offer, predict
 from pipeline.planning.workload import DEVICE, DeviceReport, Layout, Workload
 from pipeline.train.emulated import make_emulated
 from pipeline.train.plan import plan_run
+from pipeline.train.profiling import benchmark
 from pipeline.train.profiling.memory_model import MemoryModel, device_memory
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.profiling.workload_report import device_report, workload_of
@@ -98,3 +99,29 @@ def test_cpu_workers_that_a_host_may_add_share_its_memory():
     )
     replanner.observe(Published(0, DEVICE, DeviceReport(8e9, 1e9, False).to_json()))
     assert [each.memory_bytes for each in replanner._offers_of(member, None)] == [2e9] * 4
+
+
+def test_a_joined_hosts_gpu_is_planned_by_the_latest_measurement_of_its_free_memory():
+    replanner = Replanner(Launch(grid(1, 1, gpu)))
+
+    def planned_bytes(at_admission):
+        member = SimpleNamespace(node=Node(host=LOCAL, workers=1), speeds=(1e9,), memory=at_admission)
+        (offer,) = replanner._offers_of(member, None)
+        return offer.memory_bytes
+
+    assert planned_bytes((6e9,)) == 6e9
+    replanner.observe(Published(0, DEVICE, DeviceReport(16e9, 1e9, True, free_bytes=4e9).to_json()))
+    assert planned_bytes((6e9,)) == 4e9
+    assert planned_bytes(None) == 16e9, "a host that the launcher has started is the job's alone"
+    assert planned_bytes((12e9,)) == 12e9, "it has joined again"
+
+
+def test_a_joined_hosts_cpu_workers_divide_its_free_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr(benchmark, "available_memory", lambda: 3e8)
+    monkeypatch.setattr("psutil.Process.memory_info", lambda _: SimpleNamespace(rss=2e8, shared=1e8))
+    devices = benchmark.measure_newcomer(tiny_settings(tmp_path), [nn.Linear(2, 2)], workers=2, gpus=0)
+    speeds, memory = zip(*devices, strict=True)
+    member = SimpleNamespace(node=Node(host=LOCAL, workers=2), speeds=speeds, memory=memory)
+    replanner = Replanner(Launch(grid(1, 1)))
+    replanner.observe(Published(0, DEVICE, DeviceReport(8e9, 1e9, False).to_json()))
+    assert [offer.memory_bytes for offer in replanner._offers_of(member, None)] == [2e8] * 2
