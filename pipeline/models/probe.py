@@ -80,12 +80,16 @@ class Probe(TorchFunctionMode):
     Attributes:
         reachable, snapshot: the Python state, as it was before.
         written: the ids of the tensors that were changed in place, as far as `unload` and `reset` have seen.
+        in_float32: set it before `open` to get float32 copies of 16-bit tensors.
+        change_trained: if set, it gets the name and each new copy of a trained weight, to change that in place.
     """
 
     def __init__(self, model: nn.Module, device: torch.device, code: Mapping[str, Any] | None = None) -> None:
         super().__init__()
         self.model, self.device, self._code = model, device, code
         self.written: set[int] = set()
+        self.in_float32 = False
+        self.change_trained: Callable[[str, Tensor], object] | None = None
         self._originals: dict[int, _Original] = {}
         self._loaded: set[int] = set()
         self._moved = ExitStack()  # returns wrapper subclasses, which keep their memory, to their own device
@@ -145,7 +149,11 @@ class Probe(TorchFunctionMode):
                 if original.value is not None and original.is_weight:
                     self._empty(original)
                 elif original.value is not None:
-                    _put(original, original.value.to(original.device, copy=True))
+                    _put(original, original.value.to(original.device, self._dtype_of(original.value), copy=True))
+
+    def _dtype_of(self, value: Tensor) -> torch.dtype:
+        is_converted = self.in_float32 and value.dtype in (torch.float16, torch.bfloat16)
+        return torch.float32 if is_converted else value.dtype
 
     def note_writes(self) -> None:
         """Add the buffers and other small tensors that have changed to `written`."""
@@ -180,7 +188,11 @@ class Probe(TorchFunctionMode):
             self._loaded.add(id(tensor))
             if value is None and original.value.is_meta:
                 value = stand_in(original.name, original.value, self.device)
-            _put(original, original.value.to(self.device, copy=True) if value is None else value)
+            elif value is None:
+                value = original.value.to(self.device, self._dtype_of(original.value), copy=True)
+                if original.requires_grad and self.change_trained is not None:
+                    self.change_trained(original.name, value)
+            _put(original, value)
 
     @property
     def can_sketch(self) -> bool:
@@ -210,7 +222,7 @@ class Probe(TorchFunctionMode):
     def _empty(self, original: _Original) -> None:
         assert original.value is not None
         original.tensor.grad = None
-        set_value(original.tensor, placeholder(original.value.shape, original.value.dtype, self.device))
+        set_value(original.tensor, placeholder(original.value.shape, self._dtype_of(original.value), self.device))
         original.aliases.clear()
 
     @override

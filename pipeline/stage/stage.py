@@ -142,6 +142,7 @@ class Stage:
         self.name_of: Callable[[int], int] = lambda microbatch: microbatch  # the number that seeds its forward
         self.updates = self.skipped_updates = 0
         self.grad_norm: float | None = None  # of the whole model in the last update, if clipping or float16 needs it
+        self.on_gradients: Callable[[list[Tensor | None]], object] | None = None  # gets an update's, before they go
         self.waited_s = 0.0  # time that the current forward has waited for weights
         self._seeded = SeededCaller(generators_of(device))
 
@@ -427,14 +428,14 @@ class Stage:
         factor = 1.0 / self.scaler.scale
         if finite and self.options.max_norm is not None:
             factor *= min(1.0, self.options.max_norm / (squared**0.5 + 1e-6))
-        if not finite and self.options.amp is torch.float16:
-            self.weights.forget_gradients()
-            self.skipped_updates += 1
-            self._commit_statistics()
-            return False
         present = [gradient for gradient in self.weights.gradients if gradient is not None]
         if factor != 1.0 and present:  # a stage may have no parameters
             torch._foreach_mul_(present, factor)
+        if not finite and self.options.amp is torch.float16:
+            self._forget_gradients()
+            self.skipped_updates += 1
+            self._commit_statistics()
+            return False
         return True
 
     def update(self, learning_rate: float) -> None:
@@ -450,9 +451,14 @@ class Stage:
         else:  # it may draw random numbers, which must be the same on all replicas
             seed = draw(self.update_seed, self.chunks[0].blocks[0].index)
             self._seeded.call(OPTIMIZER_PART, seed, self.user_optimizer.step, learning_rate)
-        self.weights.forget_gradients()
+        self._forget_gradients()
         self._commit_statistics()
         self.updates += 1
+
+    def _forget_gradients(self) -> None:
+        if self.on_gradients is not None:
+            self.on_gradients(self.weights.gradients)
+        self.weights.forget_gradients()
 
     @property
     def update_seed(self) -> int:

@@ -1,13 +1,14 @@
-"""Scripts in the manner of transformers' examples, for the stock classes (`--stock N`) or heturun's.
+"""Scripts in the manner of transformers' examples, for the stock classes or heturun's.
 
-    python trainer_scripts.py --scenarios classification,causal --output_dir out [--stock 2]
+    python trainer_scripts.py --scenarios classification,causal --output_dir out
 
-Each scenario trains a tiny model without dropout, and every rank writes what it has seen to SCENARIO/rank-N.pt. With
-`--stock N`, one process trains on the global batch of N pipelines.
+Each scenario trains a tiny model without dropout, and every rank writes what it has seen to SCENARIO/rank-N.pt. Where
+the ranks' data differ, as they do without a seed, those of rank 0 are the ones that the stock class gets.
 """
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import os
 import random
@@ -25,16 +26,17 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import HfArgumentParser, Seq2SeqTrainingArguments, TrainerCallback, set_seed
 
 import heturun
+from pipeline.errors import UserError
 
 WORDS = ["[PAD]", "[EOS]", "[UNK]", *(f"w{number}" for number in range(29))]
 RANK = int(os.environ.get("RANK", 0))
+WORLD_SIZE = int(os.environ.get("WORLD_SIZE", 1))
 BATCH = 4
 
 
 @dataclass
 class ScriptArguments:
     scenarios: str = ""
-    stock: int = 0
     timeout: str = ""  # the name of one of heturun's flags
 
 
@@ -67,7 +69,7 @@ def llama(kind=transformers.LlamaForCausalLM, **more):
 
 
 class Run:
-    """The classes and arguments of one scenario."""
+    """The classes and arguments of one scenario. With `stock`, it has the global batch of so many pipelines."""
 
     def __init__(self, name, base, stock):
         self.folder, self._base, self._stock = Path(base.output_dir, name), base, stock
@@ -100,7 +102,10 @@ class Run:
         trainer.create_model_card(**({} if hasattr(trainer, "_tag_names") else {"tasks": "text-generation"}))
         best = trainer.state.best_model_checkpoint
         state = {"log": trainer.state.log_history, "steps": trainer.state.global_step, "best": best and Path(best).name}
-        torch.save({**state, "is_main": trainer.is_world_process_zero(), **seen}, self.folder / f"rank-{RANK}.pt")
+        self.write(**state, best_metric=trainer.state.best_metric, is_main=trainer.is_world_process_zero(), **seen)
+
+    def write(self, **seen):
+        torch.save(seen, self.folder / f"rank-{RANK}.pt")
 
 
 def classification(run):
@@ -253,11 +258,182 @@ def _pairs():
 
 
 def dpo(run):
-    _of_trl(run, "DPO", llama(), _pairs())
+    """The best checkpoint is chosen by a metric that TRL's `log` adds; the epoch's last update has one batch."""
+    best = {"save_strategy": "steps", "save_steps": 1, "metric_for_best_model": "eval_rewards/margins"}
+    _of_trl(run, "DPO", llama(), _pairs(), gradient_accumulation_steps=2, load_best_model_at_end=True, **best)
 
 
 def reward(run):
-    _of_trl(run, "Reward", llama(transformers.LlamaForSequenceClassification, num_labels=1), _pairs())
+    """Minima and maxima are those of each batch, and the last batch leaves a second pipeline idle."""
+    model = llama(transformers.LlamaForSequenceClassification, num_labels=1)
+    _of_trl(run, "Reward", model, _pairs()[:22], gradient_accumulation_steps=2)
+
+
+def shuffled_pairs(run):
+    """Each rank has its own order of the training data."""
+    rows = _pairs()
+    model = llama(transformers.LlamaForSequenceClassification, num_labels=1)
+    _of_trl(run, "Reward", model, _in_own_order(rows[:-5]) + rows[-5:])
+
+
+def _in_own_order(rows):
+    return random.Random(RANK).sample(rows, len(rows))
+
+
+def _labelled(count, seed):
+    return [{"input_ids": ids, "label": ids[0] % 3} for ids in sequences(count, seed)]
+
+
+def _classifier(run, rows, *, kind=None, arguments=(), **more):
+    return (kind or run.Trainer)(
+        model=bert(transformers.BertForSequenceClassification, num_labels=3),
+        args=run.arguments(**{"max_steps": 3, **dict(arguments)}),
+        train_dataset=rows,
+        processing_class=tokenizer(),
+        **more,
+    )
+
+
+def unseeded_split(run):
+    """Each rank has its own samples to train and to evaluate on, and other numbers of them to predict."""
+    rows = _in_own_order(_labelled(31, 0))
+    trainer = _classifier(
+        run,
+        rows[:24],
+        arguments={"include_for_metrics": ["inputs"], "include_num_input_tokens_seen": "non_padding"},
+        compute_metrics=lambda found: {"tokens": int(found.inputs[:, 0] @ found.label_ids)},
+    )
+    result = trainer.train()
+    metrics = trainer.evaluate(rows[24 - 4 * RANK :])
+    run.finish(trainer, result, metrics=metrics, predictions=trainer.predict(rows[: 8 - 4 * bool(RANK)]).predictions)
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __iter__(self):
+        return iter(self.rows)
+
+
+def shuffled_stream(run):
+    arguments = {"accelerator_config": {"dispatch_batches": False}}
+    trainer = _classifier(run, Stream(_in_own_order(_labelled(20, 0))), arguments=arguments)
+    run.finish(trainer, trainer.train())
+
+
+def _outcome(trainer):
+    """Train, and return the refusal, if any, and the steps that were made."""
+    try:
+        trainer.train()
+    except UserError as error:
+        return str(error), trainer.state.global_step
+    return None, trainer.state.global_step
+
+
+def divided(run):
+    """One trainer gets the data divided by rank, in several ways."""
+    from datasets.distributed import split_dataset_by_node
+
+    import datasets
+
+    rows = _labelled(16 * WORLD_SIZE, 0)
+    table = datasets.Dataset.from_list(rows)
+    shares = {
+        "stream": split_dataset_by_node(table.to_iterable_dataset(), RANK, WORLD_SIZE),
+        "table": split_dataset_by_node(table, RANK, WORLD_SIZE),
+        "shuffled table": table.shuffle(seed=0).shard(WORLD_SIZE, RANK),
+        "every n-th row": table.shard(WORLD_SIZE, RANK, contiguous=False),
+        "subset": torch.utils.data.Subset(rows, range(RANK, len(rows), WORLD_SIZE)),
+        "unequal epochs": rows[: 8 * (RANK + 1)],
+        "list": rows[RANK::WORLD_SIZE],
+    }
+    trainer = _classifier(run, rows)
+    outcomes = {}
+    for name, share in shares.items():
+        trainer.train_dataset = share
+        outcomes[name] = _outcome(trainer)
+    trainer.train_dataset = rows
+    trainer._get_train_sampler = lambda data: torch.utils.data.DistributedSampler(data, WORLD_SIZE, RANK)
+    outcomes["sampler"] = _outcome(trainer)
+    run.write(**outcomes)
+
+
+class GradientSums(TrainerCallback):
+    def __init__(self):
+        self.sums = []
+
+    def on_optimizer_step(self, args, state, control, model, **_):
+        gradients = [parameter.grad for parameter in model.parameters() if parameter.grad is not None]
+        self.sums.append([float(gradient.abs().sum()) for gradient in gradients])
+
+
+def gradients(run):
+    """One callback uses `on_optimizer_step` without reading gradients, and in a second run another reads them."""
+    devices = []
+
+    class Harmless(TrainerCallback):
+        def on_optimizer_step(self, args, state, control, model, **_):
+            devices.append(str(model.device))
+            model.zero_grad()
+
+    trainer = _classifier(run, _labelled(24, 0), arguments={"optim": "sgd"}, callbacks=[Harmless()])
+    trainer.train()
+    trainer.remove_callback(Harmless)
+    reader = GradientSums()
+    trainer.add_callback(reader)
+    refusal, _ = _outcome(trainer)
+    run.write(devices=devices, refusal=refusal, sums=reader.sums)
+
+
+def main_metric(run):
+    """A library's subclass without a constructor scores on the main rank alone, which decides on rate and stopping."""
+
+    class Scored(transformers.Trainer):
+        def evaluate(self, *more, **named):
+            metrics = self.predict(self.eval_dataset, metric_key_prefix="eval").metrics
+            metrics["eval_score"] = 0.0
+            if self.args.should_save:
+                metrics["eval_score"] = np.float64([0, 1, 2, 3, 2, 1][self.state.global_step])
+                metrics["eval_count"] = np.int64(7)
+            self.control = self.callback_handler.on_evaluate(self.args, self.state, self.control, metrics)
+            return metrics
+
+    arguments = {"max_steps": 9, "eval_strategy": "steps", "save_strategy": "steps", "eval_steps": 1, "save_steps": 1}
+    arguments |= {"load_best_model_at_end": True, "metric_for_best_model": "score"}
+    arguments |= {"lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": {"mode": "max", "patience": 0}}
+    trainer = _classifier(
+        run,
+        _labelled(24, 0),
+        kind=run.adapt(Scored),
+        arguments=arguments,
+        eval_dataset=_labelled(4, 1),
+        callbacks=[transformers.EarlyStoppingCallback(2)],
+    )
+    result = trainer.train()
+    run.finish(trainer, result, metrics=trainer.evaluate())
+
+
+def anchored(run):
+    """A mean over labels plus a mean over samples, the divergence from the first weights, which starts at zero."""
+    model = llama()
+    start = copy.deepcopy(model)
+
+    class Anchored(run.Trainer):
+        def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+            outputs = model(**inputs)
+            with torch.no_grad():
+                target = start(**inputs).logits.softmax(-1)
+            divergence = torch.nn.functional.kl_div(outputs.logits.log_softmax(-1), target, reduction="batchmean")
+            return outputs.loss + divergence
+
+    trainer = Anchored(
+        model=model,
+        args=run.arguments(max_steps=3),
+        train_dataset=[{"input_ids": ids} for ids in sequences(24, 0)],
+        data_collator=transformers.DataCollatorForLanguageModeling(tokenizer(), mlm=False),
+    )
+    run.finish(trainer, trainer.train())
 
 
 class At(TrainerCallback):
@@ -324,7 +500,9 @@ def main():
             marker.write_text(f"{dataclasses.asdict(own)} {sys.argv[1:]}")
         assert marker.exists()
     for name in own.scenarios.split(","):
-        globals()[name](Run(name, base, own.stock))
+        if RANK == 0:
+            print(f"scenario {name}", file=sys.stderr, flush=True)  # heads its warnings
+        globals()[name](Run(name, base, stock=0))
 
 
 if __name__ == "__main__":

@@ -6,10 +6,11 @@ import json
 import re
 import shlex
 import signal
-import subprocess
 import sys
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cache
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -21,37 +22,107 @@ from pipeline.models.profile_file import read_profile_file, save_profile
 from pipeline.placement import load_placement
 from tests.conftest import thorough
 from tests.helpers import trainer_scripts
-from tests.helpers.heturun_jobs import clean_environment, heturun
+from tests.helpers.heturun_jobs import heturun
 
 pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.27")
+pytest.importorskip("trl")
 pytestmark = pytest.mark.forkable(transformers=True)
 
 SCRIPT = (sys.executable, trainer_scripts.__file__, "--output_dir", "out", "--seed", "3", "--learning-rate", "5e-3")
-OF_TRANSFORMERS = ("classification", "tagging", "causal", "summarisation")
-OF_TRL = ("sft", "packed", "dpo", "reward")
 TIMES = re.compile(r".*(runtime|per_second|preparation_time)")
+
+# Each job runs its scenarios in one launch, on a global batch of 8 samples.
+QUICK = ("causal", "sft", "dpo", "shuffled_pairs", "unseeded_split", "main_metric", "anchored", "gradients", "divided")
+FURTHER = ("classification", "tagging", "summarisation", "packed", "reward", "shuffled_stream")
+ON_ANY_LAYOUT = ("classification", "tagging", "causal", "summarisation", "shuffled_pairs", "unseeded_split", "one_rank")
+JOBS = {  # name -> flags, scenarios
+    "2x1": ("--placement 2x1", QUICK),
+    "2x1_further": ("--placement 2x1", (*FURTHER, "one_rank")),
+    "1x2": ("--placement 1x2", (*QUICK, *FURTHER)),
+    "2x2": ("--placement 2x2", (*QUICK, *FURTHER, "one_rank")),
+    "3+1": ("--placement 3+1", ON_ANY_LAYOUT),
+    "V": ("--placement=2x2 --batch-size 5,3 --pipeline zb-v --microbatches 2", ON_ANY_LAYOUT),
+}
+WITHOUT_WARNING = ("causal", "sft", "dpo", "shuffled_pairs", "main_metric", *FURTHER)
+
+
+def layout_of(flags):
+    return load_placement(re.search(r"\d[x+]\d", flags)[0], directory=Path())
+
+
+def start(folder, scenarios, flags):
+    layout = layout_of(flags)
+    options = f"--batch-size {2 * trainer_scripts.BATCH}" if len(layout.depths) == 1 else ""
+    command = ("-w", str(layout.size), *SCRIPT, "--scenarios", ",".join(scenarios), *flags.split())
+    return heturun(*command, cwd=folder, HETURUN_ARGS=options)
 
 
 def launch(folder, scenarios, flags, *, status=0):
-    layout = load_placement(re.search(r"\d[x+]\d", flags)[0], directory=folder)
-    command = ("-w", str(layout.size), *SCRIPT, "--scenarios", ",".join(scenarios), *flags.split())
-    done = heturun(*command, cwd=folder)
+    done = start(folder, scenarios, flags)
     assert done.returncode == status, done.stdout[-3000:] + done.stderr[-5000:]
     return done.stdout + done.stderr
 
 
+@dataclass
+class Outcome:
+    """What one scenario of a job has left."""
+
+    folder: Path
+    depths: tuple[int, ...]
+    warnings: list[str]
+
+    @property
+    def ranks(self):
+        return range(sum(self.depths))
+
+
 @pytest.fixture(scope="module")
-def stock(tmp_path_factory):
-    """(scenarios, pipelines) -> the folder of the stock classes' results on that global batch."""
+def finished(tmp_path_factory):
+    """The name of a job -> its output directory and its process."""
 
     @cache
-    def run(scenarios, pipelines):
-        folder = tmp_path_factory.mktemp("stock")
-        command = [*SCRIPT, "--scenarios", ",".join(scenarios), "--stock", str(pipelines)]
-        done = subprocess.run(command, cwd=folder, env=clean_environment(), capture_output=True, text=True)
-        assert done.returncode == 0, done.stderr
-        return folder / "out"
+    def run(job):
+        flags, scenarios = JOBS[job]
+        folder = tmp_path_factory.mktemp("job")
+        return folder / "out", start(folder, scenarios, f"{flags} --timeout mine")
+
+    return run
+
+
+@pytest.fixture
+def outcome(finished, job, scenario):
+    out, done = finished(job)
+    depths = layout_of(JOBS[job][0]).depths
+    assert len(list((out / scenario).glob("rank-*.pt"))) == sum(depths), done.stderr[-5000:]
+    printed = done.stderr.partition(f"scenario {scenario}\n")[2].partition("scenario ")[0]
+    return Outcome(out / scenario, depths, re.findall("warning: (?!the forward changes config)(.*)", printed))
+
+
+def in_jobs(*scenarios):
+    """Run a test for each job that has one of these scenarios; all jobs but the first are long."""
+    cases = [
+        pytest.param(job, scenario, marks=pytest.mark.xdist_group(f"trainer_{job}"))
+        for job, (_, of_job) in JOBS.items()
+        for scenario in scenarios
+        if scenario in of_job
+    ]
+    mark_long = thorough(except_cases=["2x1-*"]) if set(scenarios) & set(QUICK) else thorough
+    return lambda test: mark_long(pytest.mark.parametrize(("job", "scenario"), cases)(test))
+
+
+@pytest.fixture(scope="module")
+def stock(tmp_path_factory):
+    """The name of a scenario -> the folder of the stock classes' results."""
+    base = SimpleNamespace(output_dir=tmp_path_factory.mktemp("stock"), seed=3, learning_rate=5e-3)
+
+    @cache
+    def run(scenario):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("CI", "1")  # TRL would send telemetry
+            patch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+            getattr(trainer_scripts, scenario)(trainer_scripts.Run(scenario, base, stock=2))
+        return base.output_dir / scenario
 
     return run
 
@@ -65,74 +136,118 @@ def weights(folder):
     return load_file(path)
 
 
-def numbers(log, only=None):
-    return {key: value for key, value in log.items() if not TIMES.fullmatch(key) and (only is None or key in only)}
+def numbers(log, without=()):
+    return {key: value for key, value in log.items() if not TIMES.fullmatch(key) and key not in without}
 
 
-def assert_same(folder, reference, ranks, *, logs_all=True, without=()):
+def assert_same(folder, reference, ranks, *, without=()):
     assert_close(weights(folder), weights(reference), atol=1e-5, rtol=0)
+    for checkpoint in reference.glob("checkpoint-*"):
+        assert_close(weights(folder / checkpoint.name), weights(checkpoint), atol=1e-5, rtol=0)
     expected = seen(reference, 0)
     for rank in ranks:
         found = seen(folder, rank)
         assert found["is_main"] == (rank == 0)
         for key in ("steps", "best", "generated"):
             assert found.get(key) == expected.get(key)
-        for own, other in zip(found["log"], expected["log"], strict=True):
-            keys = (other.keys() if logs_all else {*own, *({"loss", "eval_loss"} & other.keys())}) - set(without)
-            assert numbers(own, keys) == pytest.approx(numbers(other, keys), rel=1e-4, abs=1e-5), folder.name
+        assert found["best_metric"] == pytest.approx(expected["best_metric"], abs=1e-5)
+        for entry, stock_entry in zip(found["log"], expected["log"], strict=True):
+            assert numbers(entry, without) == pytest.approx(numbers(stock_entry, without), rel=1e-4, abs=1e-5)
         assert numbers(found.get("metrics", {})) == pytest.approx(numbers(expected.get("metrics", {})), abs=1e-5)
         assert_close(found.get("predictions"), expected.get("predictions"), atol=1e-4, rtol=0)
 
 
-@thorough
-@pytest.mark.parametrize(
-    "flags",
-    [
-        "--placement 2x2",
-        "--placement 2x1",
-        "--placement 3+1",
-        "--placement=2x2 --batch-size 5,3 --pipeline zb-v --microbatches 2",
-    ],
-)
-def test_scripts_give_the_results_of_the_stock_classes(tmp_path, stock, flags):
-    pipelines = 1 if "2x1" in flags else 2
-    output = launch(tmp_path, (*OF_TRANSFORMERS, "one_rank"), f"{flags} --timeout mine")
-    out, reference = tmp_path / "out", stock(OF_TRANSFORMERS, pipelines)
-    for name in OF_TRANSFORMERS:
-        assert_same(out / name, reference / name, range(2 * pipelines))
-        assert {each.name for each in (reference / name).iterdir()} <= {each.name for each in (out / name).iterdir()}
-    assert not re.search("warning: (?!the forward changes config)", output)
-    assert output.count("***** train metrics *****") == 5
-    assert "'timeout': 'mine'" in (out / "prepared").read_text() and "placement" not in (out / "prepared").read_text()
+@in_jobs(*WITHOUT_WARNING)
+def test_a_script_gives_the_results_of_the_stock_class(outcome, stock, scenario):
+    assert_same(outcome.folder, stock(scenario), outcome.ranks)
+    assert {path.name for path in stock(scenario).iterdir()} <= {path.name for path in outcome.folder.iterdir()}
+    assert not outcome.warnings
 
-    assert seen(out / "classification", 0)["steps"] < 40  # it has stopped early
-    assert transformers.AutoConfig.from_pretrained(out / "classification").problem_type == "single_label_classification"
-    checkpoint = out / "causal" / "checkpoint-2"
+
+@in_jobs("causal")
+def test_a_job_ends_well_prints_once_and_leaves_the_script_its_flags(finished, job, scenario):
+    out, done = finished(job)
+    assert done.returncode == 0, done.stderr[-5000:]
+    assert done.stdout.count("***** train metrics *****") == len(set(JOBS[job][1]) - {"gradients", "divided"})
+    arguments = (out / "prepared").read_text()
+    assert "'timeout': 'mine'" in arguments and "placement" not in arguments
+
+
+@in_jobs("causal")
+def test_transformers_loads_a_checkpoint(outcome, stock):
+    checkpoint = outcome.folder / "checkpoint-2"
     loaded = transformers.AutoModelForCausalLM.from_pretrained(checkpoint)
-    expected = transformers.AutoModelForCausalLM.from_pretrained(reference / "causal" / "checkpoint-2")
+    expected = transformers.AutoModelForCausalLM.from_pretrained(stock("causal") / "checkpoint-2")
     assert_close(loaded.state_dict(), expected.state_dict(), atol=1e-5, rtol=0)
     assert transformers.AutoTokenizer.from_pretrained(checkpoint)("w0 w1")["input_ids"] == [3, 4]
-    assert_close(weights(out / "causal" / "by-the-model"), weights(out / "causal"))
-
-    assert [seen(out / "one_rank", rank)["steps"] for rank in range(2 * pipelines)] == [2] * 2 * pipelines
-    assert "all ranks of a pipeline must call it" in seen(out / "one_rank", 0)["errors"][0]
+    assert_close(weights(outcome.folder / "by-the-model"), weights(outcome.folder))
 
 
-@thorough
-@pytest.mark.parametrize(("pipelines", "scenarios"), [(1, OF_TRL[:1]), (2, OF_TRL)])
-def test_trainers_of_trl_give_the_results_of_the_stock_classes(tmp_path, stock, pipelines, scenarios):
-    pytest.importorskip("trl")
-    output = launch(tmp_path, scenarios, f"--placement 2x{pipelines}")
-    for name in scenarios:
-        folder = tmp_path / "out" / name
-        assert_same(folder, stock(scenarios, pipelines) / name, range(2 * pipelines), logs_all=name in OF_TRL[:2])
-    assert output.count("is undone, and left out of the log") == len({"dpo", "reward"} & set(scenarios))
+@in_jobs("classification")
+def test_a_classifier_stops_early_and_saves_its_problem_type(outcome):
+    assert seen(outcome.folder, 0)["steps"] < 40
+    assert transformers.AutoConfig.from_pretrained(outcome.folder).problem_type == "single_label_classification"
+
+
+@in_jobs("one_rank")
+def test_one_rank_can_stop_all_but_cannot_generate_alone(outcome):
+    assert {seen(outcome.folder, rank)["steps"] for rank in outcome.ranks} == {2}
+    assert "all ranks of a pipeline must call it" in seen(outcome.folder, 0)["errors"][0]
+    assert not outcome.warnings
+
+
+@in_jobs("anchored")
+def test_a_term_that_starts_at_zero_keeps_a_batch_in_one_piece(outcome, stock):
+    (warning,) = outcome.warnings
+    assert "is not a mean" in warning
+    if len(outcome.depths) == 1:
+        assert_same(outcome.folder, stock("anchored"), outcome.ranks)
+    else:
+        assert "as under DDP, it differs from the loss of the global batch" in warning
+
+
+@in_jobs("unseeded_split")
+def test_ranks_with_different_data_use_those_of_the_main_rank_and_say_so(outcome, stock):
+    assert_same(outcome.folder, stock("unseeded_split"), outcome.ranks)
+    training, evaluation, prediction = outcome.warnings
+    assert "different training samples, so only those of rank 0 are trained on" in training
+    assert "different eval samples" in evaluation and "the metrics of rank 0's samples alone" in evaluation
+    assert "different test samples" in prediction and "the predictions in its order" in prediction
+
+
+@in_jobs("divided")
+def test_data_divided_by_rank_are_refused_before_the_first_step(outcome):
+    for rank in outcome.ranks:
+        outcomes = seen(outcome.folder, rank)
+        for name in ("stream", "table", "shuffled table", "every n-th row", "subset", "sampler"):
+            refusal, steps = outcomes[name]
+            assert steps == 0 and "the training data are divided by rank" in refusal, name
+        refusal, steps = outcomes["unequal epochs"]
+        assert steps == 0 and "an epoch ends after 1 steps on one" in refusal
+
+
+@in_jobs("divided")
+def test_data_that_may_be_divided_by_rank_train_with_a_warning(outcome):
+    assert seen(outcome.folder, 0)["list"] == (None, 3)
+    (warning,) = outcome.warnings
+    assert "the ranks have different training samples" in warning and "do not divide them by rank" in warning
+
+
+@in_jobs("gradients")
+def test_a_callback_gets_the_true_gradients_or_is_refused_when_it_reads_them(outcome, stock):
+    for rank in outcome.ranks:
+        found = seen(outcome.folder, rank)
+        assert found["devices"] == ["cpu"] * 3
+        if max(outcome.depths) == 1:
+            assert_close(found["sums"], seen(stock("gradients"), 0)["sums"], atol=1e-5, rtol=1e-4)
+        else:
+            assert found["refusal"].startswith("GradientSums.on_optimizer_step reads the gradients")
 
 
 @thorough
 def test_local_sgd_that_averages_after_every_step_equals_the_stock_class(tmp_path, stock):
     launch(tmp_path, ["local_sgd"], "--placement 2x2 --local-sgd --local-steps 1")
-    reference = stock(("local_sgd", "preempted"), 2) / "local_sgd"
+    reference = stock("local_sgd")
     assert_same(tmp_path / "out" / "local_sgd", reference, range(4), without=["grad_norm"])
 
 
@@ -152,7 +267,7 @@ def test_sigterm_saves_a_checkpoint_that_another_layout_continues(tmp_path, stoc
     output = launch(tmp_path, ["preempted"], "--placement 2x2", status=128 + signal.SIGTERM)
     assert "last checkpoint: out/preempted/checkpoint-2\n" in output
     launch(tmp_path, ["preempted"], "--placement 1x2")
-    reference = stock(("local_sgd", "preempted"), 2) / "preempted"
+    reference = stock("preempted")
     assert_close(weights(tmp_path / "out" / "preempted"), weights(reference), atol=1e-5, rtol=0)
 
 
@@ -201,4 +316,4 @@ def test_placement_auto_runs_unequal_pipelines_with_shares(tmp_path, stock):
     done = heturun("-c", "c.yml", *command, *flags, cwd=tmp_path)
     assert done.returncode == 0 and "2 pipelines of 1+2 stages" in done.stdout, done.stdout + done.stderr
     assert "6,2 micro-batches" in done.stdout
-    assert_same(tmp_path / "out" / "classification", stock(OF_TRANSFORMERS, 2) / "classification", range(3))
+    assert_same(tmp_path / "out" / "classification", stock("classification"), range(3))

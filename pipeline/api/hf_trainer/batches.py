@@ -6,38 +6,23 @@ over the batch's n_j items, or their sum divided by `num_items_in_batch`, N. Its
     weight = n_i / n_j        num_items_in_batch = N * weight
 
 and the weighted sum of the micro-batches' losses then equals the batch's loss in both cases. What the items are
-(labels, samples or class weights) is found out at the start, by comparing the two on a few samples.
+(labels, samples or class weights) is found out at the start, in `loss_mean.py`.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Mapping, Sequence
+import copy
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from itertools import accumulate, pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
-import torch.nn.functional as F
-from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_map_only
-from typing_extensions import override
 
-from pipeline.core.log import get_logger
-from pipeline.datasets.counting import Count, choose_count
-from pipeline.errors import UserError
-from pipeline.models.global_rng import kept_generators
-from pipeline.models.replay.batch import Loss, loss_and_metrics
+from pipeline.datasets.counting import Count, LabelCount
 from pipeline.models.replay.rows import Rows
-from pipeline.models.replay.run import run_trial
-from pipeline.models.replay.trial import Conditions, trial_of
-
-logger = get_logger(__name__)
 
 SAMPLES = "heturun_samples"  # the key of `_Samples` in a batch
-COMPARED_SAMPLES = 6
 
 
 @dataclass(frozen=True)
@@ -82,14 +67,36 @@ class GlobalBatch:
         self.size = len(self._kept.samples) if self._kept is not None else 1 if rows is None else rows.size
         self.is_divisible = self._kept is not None or (rows is not None and rows.divisible)
 
-    def part(self, rows: range) -> dict[str, Any]:
+    def part(self, rows: Sequence[int]) -> dict[str, Any]:
         """Return the batch of these samples; after the last comes the first again."""
-        if len(rows) == self.size:
+        if rows == range(self.size):
             return self.inputs
         indices = [row % self.size for row in rows]
         if self._kept is None:
             return dict(Rows(self.inputs).select(self.size, indices))
         return dict(self._prepare(self._collate(_copies([self._kept.samples[index] for index in indices]))))
+
+    def subset(self, rows: Sequence[int]) -> GlobalBatch:
+        """Return these samples as a batch that can be divided further."""
+        subset = copy.copy(self)
+        subset.inputs = self.part(rows)
+        subset.size = len(rows)
+        if self._kept is not None:
+            subset._kept = _Samples([self._kept.samples[row] for row in rows])
+        return subset
+
+    def with_padding(self, rows: range, labels: LabelCount) -> GlobalBatch | None:
+        """Return the batch with the last third of these rows turned into padding; None if they cannot be."""
+        shape = self.inputs[labels.key].shape
+        if self._kept is not None or shape[-1] < 3 or not self.inputs[labels.key].is_signed():
+            return None
+        padded = copy.copy(self)
+        padded.inputs = dict(self.inputs)
+        for key, value in ((labels.key, labels.ignored), ("attention_mask", 0)):
+            if getattr(self.inputs.get(key), "shape", None) == shape:
+                padded.inputs[key] = self.inputs[key].clone()
+                padded.inputs[key][rows.start : rows.stop, ..., -(shape[-1] // 3) :] = value
+        return padded
 
     def example(self, count: Count | None) -> dict[str, Any]:
         """Return two or three samples to cut the model on, with something to count if possible."""
@@ -107,10 +114,50 @@ def shares(rows: range, sizes: Sequence[int]) -> list[range]:
     return [rows[start:stop] for start, stop in pairwise(ends)]
 
 
-def microbatch(inputs: Mapping[str, Any], weight: float = 1.0, items: Any = None, scale: float = 1.0) -> dict[str, Any]:
-    """Return what the pipeline's loss takes: a part of a batch, its `num_items_in_batch`, and a factor for its loss."""
-    numbers = {"weight": weight, "scale": scale} | ({} if items is None else {"items": float(items) * (weight or 1.0)})
-    return {"inputs": inputs, **{name: torch.tensor(float(value)) for name, value in numbers.items()}}
+def microbatch(
+    inputs: Mapping[str, Any], weight: float = 1.0, items: Any = None, scale: float = 1.0, number: int = -1
+) -> dict[str, Any]:
+    """Return what the pipeline's loss takes.
+
+    Args:
+        inputs: a part of a batch.
+        items: Trainer's `num_items_in_batch`.
+        scale: a factor for the loss.
+        number: under which the last stage reports the part's metrics.
+    """
+    tensors = {
+        "weight": torch.tensor(float(weight)),
+        "scale": torch.tensor(float(scale)),
+        "number": torch.tensor(number),
+    }
+    if items is not None:
+        tensors["items"] = torch.tensor(float(items) * (weight or 1.0))
+    return {"inputs": inputs, **tensors}
+
+
+class Step(NamedTuple):
+    """The batches of one update.
+
+    Attributes:
+        items: Trainer's `num_items_in_batch`.
+        is_scaled: whether Trainer adds the batches' losses up, rather than averaging them.
+    """
+
+    batches: Sequence[GlobalBatch]
+    items: Any
+    is_scaled: bool
+
+
+class Part(NamedTuple):
+    """A `microbatch` of a step.
+
+    Attributes:
+        batch: the index of its batch in the step; None if it only keeps an idle pipeline in step.
+    """
+
+    microbatch: dict[str, Any]
+    samples: int
+    batch: int | None
 
 
 @dataclass(frozen=True)
@@ -131,92 +178,32 @@ class Division:
         """Return the fraction of a batch's loss that a part with this fraction of its samples stands for."""
         return of_samples if self.count is None else float(self.count(part)) / (float(self.count(whole)) or 1.0)
 
-    def microbatches(
-        self, batches: Sequence[GlobalBatch], own: Callable[[int], range], *, items: Any, is_scaled: bool
-    ) -> list[tuple[dict[str, Any], int]]:
-        """Return this pipeline's micro-batches of one step, with their numbers of samples.
+    def is_even(self, batch: GlobalBatch) -> bool:
+        """Whether all samples of a batch have the same weight."""
+        return self.count is None or len({float(self.count(batch.part([row]))) for row in range(batch.size)}) == 1
+
+    def microbatches(self, step: Step, rows_of: Callable[[int], range], numbers: Iterator[int]) -> list[Part]:
+        """Return one pipeline's micro-batches of a step.
 
         Args:
-            own: the size of a batch -> this pipeline's rows of it.
-            is_scaled: whether Trainer adds the batches' losses up, rather than averaging them.
+            rows_of: the size of a batch -> the pipeline's rows of it.
+            numbers: gives each micro-batch its number.
         """
-        counted = sum(self.count is None or self.count(batch.inputs) > 0 for batch in batches)
-        scale, found = counted / (1 if is_scaled else len(batches)), []
-        for batch in batches:
-            share = own(batch.size)
-            parts = max(1, min(self.parts, len(share) // self.min_samples)) if batch.is_divisible else 1
-            for rows in filter(None, shares(share, [1] * parts)):
+        scale: float = sum(self.count is None or self.count(batch.inputs) > 0 for batch in step.batches)
+        if not step.is_scaled:
+            scale /= len(step.batches)
+        parts = []
+        for index, batch in enumerate(step.batches):
+            share = rows_of(batch.size)
+            count = max(1, min(self.parts, len(share) // self.min_samples)) if batch.is_divisible else 1
+            for rows in filter(None, shares(share, [1] * count)):
                 inputs = batch.part(rows)
-                found.append(
-                    (
-                        microbatch(inputs, self.weight(inputs, batch.inputs, len(rows) / batch.size), items, scale),
-                        len(rows),
-                    )
-                )
-        idle = range(min(self.min_samples, batches[0].size))  # a pipeline without samples must still make the step
-        return found or [(microbatch(batches[0].part(idle), 0.0, items), len(idle))]
+                weight = self.weight(inputs, batch.inputs, len(rows) / batch.size)
+                parts.append(Part(microbatch(inputs, weight, step.items, scale, next(numbers)), len(rows), index))
+        if parts:
+            return parts
 
-
-class _ClassWeights(TorchFunctionMode):
-    """Notes the class weights of a cross-entropy, whose mean divides by their sum over the labels."""
-
-    weights: Tensor | None = None
-
-    @override
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        given = [*args[2:3], (kwargs or {}).get("weight")][0] if func in (F.cross_entropy, F.nll_loss) else None
-        self.weights = self.weights if given is None else given.detach().cpu().clone()
-        return func(*args, **(kwargs or {}))
-
-    def count(self, inputs: Mapping[str, Any]) -> float:
-        assert self.weights is not None
-        labels = inputs["labels"].cpu()
-        return float(self.weights[labels[labels >= 0]].sum())
-
-
-def find_count(
-    model: nn.Module, loss: Loss, batch: GlobalBatch, count_items: Callable[[Any], Any], device: torch.device
-) -> tuple[list[Count | None], int | None]:
-    """Return what the loss may be a mean of, and the index of what it is a mean of; None if it is no such mean.
-
-    Args:
-        count_items: a batch -> Trainer's `num_items_in_batch`.
-    """
-    conditions, classes = Conditions(device), _ClassWeights()
-    size = min(batch.size, COMPARED_SAMPLES)
-    small = batch.part(range(size))
-    items, labels = count_items(small), choose_count(model, small, loss=None, count=None, conditions=conditions)
-    tolerance = 1e-5 if all(each.dtype.itemsize != 2 for each in model.parameters()) else 2e-2
-
-    def watched(model: nn.Module, part: Any) -> Any:
-        with classes:
-            return loss(model, part)
-
-    def value(inputs: Mapping[str, Any], weight: float) -> float:
-        with trial_of(model, loss, conditions) as trial:
-            trial.reset(training=False)
-            part = tree_map_only(
-                Tensor, partial(Tensor.to, device=device, copy=True), microbatch(inputs, weight, items)
-            )
-            return float(loss_and_metrics(run_trial(trial, watched, part))[0]) * weight if weight else 0.0
-
-    def matches(count: Count | None, whole: float) -> bool:
-        parts = [(rows, batch.part(rows)) for rows in shares(range(size), [1, 2]) if rows]
-        combined = sum(value(inputs, Division(count).weight(inputs, small, len(rows) / size)) for rows, inputs in parts)
-        return math.isclose(combined, whole, rel_tol=tolerance) or math.isnan(whole)
-
-    counts: list[Count | None] = [labels, None]
-    with kept_generators(device):
-        try:
-            whole = value(small, 1.0)
-        except Exception as error:  # the cut reports it if it matters, such as in evaluation
-            logger.debug("the loss fails in evaluation mode, so it is taken for a mean over the labels: %r", error)
-            return counts, 0
-        counts = [classes.count, *counts] if classes.weights is not None and "labels" in small else counts
-        for index, count in enumerate(counts):
-            try:
-                if matches(count, whole):
-                    return counts, index
-            except (RuntimeError, ValueError, IndexError, UserError) as error:
-                logger.debug("the loss fails on a part of a batch: %r", error)
-    return counts, None
+        # A pipeline without samples must still make the step.
+        batch = step.batches[0]
+        rows = range(min(self.min_samples, batch.size))
+        return [Part(microbatch(batch.part(rows), 0.0, step.items), len(rows), None)]

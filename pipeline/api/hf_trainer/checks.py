@@ -24,6 +24,7 @@ RELIED_ON = {  # the methods of Trainer that are overridden or called -> their p
     "_prepare_inputs": "inputs ...",
     "_move_model_to_device": "model device",
     "evaluation_loop": "dataloader description prediction_loss_only ignore_keys metric_key_prefix",
+    "_evaluate": "...",
     "_run_epoch": "...",
     "_maybe_log_save_evaluate": "...",
     "_save": "output_dir state_dict",
@@ -161,7 +162,7 @@ def check_callbacks(callbacks: Iterable[Any]) -> None:
         if type(callback).on_pre_optimizer_step is not transformers.TrainerCallback.on_pre_optimizer_step:
             raise UserError(
                 f"{type(callback).__name__}.on_pre_optimizer_step would run after the update, since the pipeline makes "
-                "the whole step at once; use on_step_begin, on_step_end or optimizer.register_step_pre_hook"
+                "the whole step at once; use on_step_begin, on_optimizer_step or optimizer.register_step_pre_hook"
             )
 
 

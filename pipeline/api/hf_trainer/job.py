@@ -2,24 +2,32 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial, wraps
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
 from accelerate.utils import convert_to_fp32
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 from typing_extensions import override
 
 from pipeline.api.fit import describe_batch
 from pipeline.api.generation import Generation
-from pipeline.api.hf_trainer.batches import Division, GlobalBatch, find_count, microbatch, shares
+from pipeline.api.hf_trainer import gradients
+from pipeline.api.hf_trainer.batches import Division, GlobalBatch, Part, Step, microbatch, shares
 from pipeline.api.hf_trainer.checks import options_of
+from pipeline.api.hf_trainer.differing_data import SEED_REMEDY, TrainingData, Verdict, judge
+from pipeline.api.hf_trainer.exchange import BatchGroup, combine, digest, sendable
 from pipeline.api.hf_trainer.loss import TrainerLoss
+from pipeline.api.hf_trainer.loss_mean import Mean, MeanTest
+from pipeline.api.hf_trainer.step_report import StepReport, StepSummary, summarise
+from pipeline.api.hf_trainer.trl_metrics import Numbers, sizes_of
 from pipeline.api.lockstep import checksum
 from pipeline.api.loop import Pipeline
 from pipeline.api.options import Options
@@ -36,6 +44,7 @@ from pipeline.models.tensor_access import tensors_in
 from pipeline.replicas.collectives import StaticCollectives
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 from pipeline.settings import Settings
 from pipeline.train.interrupts import Decision, decide, signal_votes
 from pipeline.train.last_stages import transfer
@@ -44,16 +53,7 @@ from pipeline.train.replanning import for_this_attempt
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-_LEFT_OUT, _MEAN, _BATCH, _LIVE = "left out ", "mean ", "batch ", "live "  # prefixes of what the ranks add up
 _CHECKED_ELEMENTS = 1 << 16
-
-
-class Step(NamedTuple):
-    """The batches of one update, and how Trainer combines their losses; see `Division.microbatches`."""
-
-    batches: Sequence[GlobalBatch]
-    items: Any
-    is_scaled: bool
 
 
 class TrainerJob(Pipeline):
@@ -62,6 +62,7 @@ class TrainerJob(Pipeline):
     Attributes:
         live: the pipelines that have made the last step.
         was_skipped: whether that step was left out after an overflow.
+        batch_group: once started, the ranks that can use one rank's batches: all, or a pipeline of an elastic job.
     """
 
     _running: ClassVar[list[TrainerJob]] = []  # a process has one process group, and so one running job
@@ -72,10 +73,21 @@ class TrainerJob(Pipeline):
                 "an earlier Trainer has split this model into stages; keep using that one, or call its save_model and "
                 "load the model from there"
             )
-        self.model, self.optimizer, self.loss, self.world = model, optimizer, loss, world
-        self.live, self.was_skipped = list(range(world.num_pipelines)), False
-        self._methods, self._depth = ExitStack(), 0  # restores the model's methods; how many calls are under way
-        self._has_warned, self._accumulate = set[str](), args.gradient_accumulation_steps
+        self.model = model
+        self.optimizer = optimizer
+        self.loss = loss
+        self.world = world
+        self.live = list(range(world.num_pipelines))
+        self.was_skipped = False
+        self._methods = ExitStack()  # restores the model's methods
+        self._depth = 0  # how many calls are under way
+        self._has_warned: set[str] = set()
+        self._accumulate = args.gradient_accumulation_steps
+        self._microbatch_numbers = itertools.count()
+        self._compared_data: TrainingData | None = None
+        self._verdict: Verdict | None = None  # on those data, if they differ between the ranks
+        self._kept_gradients: gradients.Gradients = ()  # of the last update
+        self._shown_gradients: gradients.Gradients = ()
         super().__init__(model, optimizer, loss=loss, count=lambda batch: batch["weight"], argv=[], **options_of(args))
 
     @override
@@ -109,29 +121,40 @@ class TrainerJob(Pipeline):
         """Cut the model on a batch, and find out how batches can be divided. `count_items` is Trainer's."""
         while self._running:
             self._running.pop().close()
-        world, settings = self.world, self.settings
+        world = self.world
         with self.loss.undoing_records(), self._call():
-            counts, found = list[Count | None]([None]), 0 if batch.is_divisible else None
-            if batch.is_divisible and self.loss.has_labels:
-                counts, found = find_count(self.model, self.loss, batch, count_items, world.device)
-            has_other_rows = not batch.is_divisible or batch.size > settings.global_batch_size(world.num_pipelines)
-            if found is None and has_other_rows and world.num_pipelines > 1:
+            test = MeanTest(self.model, self.loss, count_items, world.device)
+            mean = test.run(batch)
+            has_other_rows = not batch.is_divisible or batch.size > self.settings.global_batch_size(world.num_pipelines)
+            if mean is Mean.NONE and has_other_rows and world.num_pipelines > 1:
                 raise UserError(
                     "the batches have no row per sample, so they cannot be divided among the pipelines; let the loader "
                     "use the trainer's data_collator, or use one pipeline"
                 )
-            self._start(self._data_of(batch, counts[0], count_items))
+            self._start(self._data_of(batch, test.labels, count_items))
             trainer = self._rank.trainer
             if not hasattr(self.model, "generate"):
                 self._rank.generation = Generation(self.model, trainer, for_forward=True)
-            found, planned = trainer.collectives.reference_value(found), trainer.settings.num_microbatches
-            self._splits = found is not None or self._must_split
-            parts = planned if self._splits else 1
-            self._division = Division(counts[found or 0], parts, trainer.least_samples)
-            trainer.max_microbatches = planned * self._accumulate
-            if found is None and planned * world.num_pipelines > 1:
-                logger.warning(_not_a_mean(world, is_split=parts > 1))
+            trainer.max_microbatches = trainer.settings.num_microbatches * self._accumulate
+            self.batch_group = self._make_batch_group()
+
+            self._mean = Mean[self.of_main(mean.name)]
+            self._labels = test.labels
+            self._division = Division(test.count_of(self._mean), min_samples=trainer.least_samples)
+            if self._divides_batches and self.loss.has_labels and self._mean not in (Mean.NONE, Mean.ROUTER):
+                logger.info(f"the loss of a batch is {self._mean.value}; if not, set trainer.loss_is_mean_over")
         self._running.append(self)
+
+    def _make_batch_group(self) -> BatchGroup:
+        world = self.world
+        if world.size == 1 or self._rank.trainer.collectives.is_elastic:
+            ranks = tuple(world.placement.ranks_of(world.pipeline))
+            return BatchGroup(world, world.pipeline_group(), ranks, source=ranks[0])
+        return BatchGroup(world, dist.group.WORLD, tuple(range(world.size)), source=self.of_main(world.rank))
+
+    @property
+    def _divides_batches(self) -> bool:
+        return self._rank.trainer.settings.num_microbatches * self.num_pipelines > 1
 
     def _data_of(self, batch: GlobalBatch, count: Count | None, count_items: Callable[[Any], Any]) -> UserData:
         """Return the example to cut the model on, and real micro-batches of any size to measure it with."""
@@ -146,51 +169,161 @@ class TrainerJob(Pipeline):
         )
         return replace(data, batches=samples)
 
-    def update(self, step: Step) -> float:
-        """Make one update, and return the loss of the global batches; the same on all ranks."""
+    def update(self, step: Step, data: TrainingData) -> float:
+        """Make one update, and return the loss of the global batches; the same on all ranks.
+
+        Raises:
+            UserError: before the first update on `data`, if the ranks' data differ in a way that cannot be trained on.
+        """
         with self.loss.undoing_records(), self._call():
-            rank, trainer = self._rank, self._rank.trainer
-            sizes = [self.settings.batch_size_of(each) * (each in self.live) for each in range(self.num_pipelines)]
-            growth = -(-self.settings.global_batch_size(self.num_pipelines) // sum(sizes))  # after a pipeline is lost
-            count = self.settings.microbatches_of(self.pipeline) if self._splits else 1  # a checkpoint may change it
-            parts = replace(self._division, parts=count * growth).microbatches(
-                step.batches,
-                lambda size: shares(range(size), sizes)[self.pipeline],
-                items=step.items,
-                is_scaled=step.is_scaled,
-            )
-            inputs, weights = zip(*rank.data.weigh(parts), strict=True)
+            rank = self._rank
+            trainer = rank.trainer
             rank.before_step()
+            if data is not self._compared_data:
+                self._compare_data(data, step)
+            parts = self._own_parts(step)
+            weighed = rank.data.weigh([(part.microbatch, part.samples) for part in parts])
+            inputs, weights = zip(*weighed, strict=True)
+            if self._why_no_gradients() is None:
+                trainer.stage.on_gradients = self._keep_gradients
             skipped = trainer.stage.skipped_updates
             trainer.begin_own_batches()
-            means = trainer.step(inputs, weights)
+            with self.loss.collecting_metrics() as metrics:
+                loss = trainer.step(inputs, weights)["loss"]
             self.was_skipped = trainer.stage.skipped_updates > skipped
-        means = self._share_step(means, sum(float(part["weight"]) for part, _ in parts), step)
-        self.loss.record(means, [batch.inputs for batch in step.batches])
-        return means["loss"]
 
-    def _share_step(self, means: Mapping[str, float], weight: float, step: Step) -> dict[str, float]:
-        """Return the means over all pipelines, and learn which are live and what `compute_loss` has recorded."""
-        own = {_LEFT_OUT + name: 1.0 for name in self.loss.left_out}
+        report = self._report(step, parts, loss, metrics)
+        summary = StepSummary(*self._combine(report, partial(summarise, trl_metrics=self.loss.trl_metrics)))
+        self.live = summary.live
+        self._record(summary)
+        if summary.batches_differ and not self.data_differ and (problem := self._judge(data).refusal):
+            self._warn_once(problem)  # a refusal now would lose the steps so far
+        return summary.loss
+
+    def _own_parts(self, step: Step) -> list[Part]:
+        """Return this pipeline's micro-batches."""
+        splits = self._may_split(step)
+        if self._verdict is None or not self._verdict.is_shared:
+            return self._parts_of(self.pipeline, step, splits=splits)
+        all_parts = [self._parts_of(pipeline, step, splits=splits) for pipeline in range(self.num_pipelines)]
+        return list(self.batch_group.share(all_parts)[self.pipeline])
+
+    def _may_split(self, step: Step) -> bool:
+        """Whether a pipeline's share of this step's batches runs in several micro-batches; warns if it is no mean."""
+        is_mean = self._mean not in (Mean.NONE, Mean.ROUTER)
+        if self._mean is Mean.EVEN_BATCHES:
+            is_mean = all(map(self._division.is_even, step.batches))
+        if not is_mean and self._divides_batches:
+            is_split = self._must_split and self._rank.trainer.settings.num_microbatches > 1
+            self._warn_once(_not_a_mean(self._mean, self.world, is_split=is_split))
+        return is_mean or self._must_split
+
+    def _parts_of(self, pipeline: int, step: Step, *, splits: bool) -> list[Part]:
+        settings = self.settings
+        sizes = [settings.batch_size_of(index) if index in self.live else 0 for index in range(self.num_pipelines)]
+        count = settings.microbatches_of(pipeline) if splits else 1  # a checkpoint may change it
+
+        # The live pipelines take over the samples of the lost ones.
+        growth = math.ceil(settings.global_batch_size(self.num_pipelines) / sum(sizes))
+        division = replace(self._division, parts=count * growth)
+        return division.microbatches(step, lambda size: shares(range(size), sizes)[pipeline], self._microbatch_numbers)
+
+    def _report(self, step: Step, parts: Sequence[Part], loss: float, metrics: Mapping[int, Numbers]) -> StepReport:
+        weight = None
+        sizes: list[tuple[int, int, Numbers]] = []
         if self.stage == 0:
-            crc = checksum(tensors_in(step.batches[0].inputs), limit=_CHECKED_ELEMENTS)
-            own |= {"weight": weight, f"{_BATCH}{crc}": 1.0, f"{_LIVE}{self.pipeline}": 1.0}
-            own |= {_MEAN + name: value * weight if weight else 0.0 for name, value in means.items()}
-        total = self._add_up(own)
-        self.live = [int(each) for each in _named(total, _LIVE)]
-        self.loss.left_out |= set(_named(total, _LEFT_OUT))
-        if self.loss.left_out:
-            names = ", ".join(f"self.{name}" for name in sorted(self.loss.left_out))
+            weight = sum(float(part.microbatch["weight"]) for part in parts)
+            for part in parts:
+                if self.loss.trl_metrics is not None and part.batch is not None:
+                    part_sizes = sizes_of(part.microbatch["inputs"], part.samples, self._labels)
+                    sizes.append((int(part.microbatch["number"]), part.batch, part_sizes))
+        return StepReport(
+            pipeline=self.pipeline,
+            loss=loss,
+            weight=weight,
+            checksum=checksum(tensors_in(sorted(step.batches[0].inputs.items())), limit=_CHECKED_ELEMENTS),
+            left_out=sorted(self.loss.left_out),
+            sizes=sizes,
+            metrics=list(metrics.items()),
+        )
+
+    def _record(self, summary: StepSummary) -> None:
+        """Give the trainer what its `compute_loss` would have recorded, and warn of what is missing."""
+        if self.loss.trl_metrics is not None:
+            for metrics in summary.trl_metrics:
+                self.loss.trl_metrics.record(metrics)
+        self.loss.left_out.update(summary.left_out)
+        if summary.left_out:
+            names = ", ".join(f"self.{name}" for name in summary.left_out)
             self._warn_once(
                 f"what compute_loss records in training ({names}) is undone, and left out of the log with all else "
-                "that the subclass's log() adds, since it runs on parts of a batch and ends on the last stage only"
+                "that the subclass's log() adds in training, since it runs on parts of a batch and ends on the last "
+                "stage only"
             )
-        if len(_named(total, _BATCH)) > 1:
-            self._warn_once(
-                "the pipelines have loaded different global batches, so an epoch may repeat some samples and miss "
-                "others; call transformers.set_seed before the data are split or shuffled"
-            )
-        return {name: value / (total["weight"] or 1.0) for name, value in _named(total, _MEAN).items()}
+
+    # --- data that differ between the ranks
+
+    @property
+    def data_differ(self) -> bool:
+        """Whether the ranks have loaded different training batches."""
+        return self._verdict is not None
+
+    def _compare_data(self, data: TrainingData, step: Step) -> None:
+        self._verdict = None
+        if self.world.size > 1:
+            first_batch = digest(step.batches[0].inputs)
+            if not self._is_alike([first_batch, data.describe_loop()]) and (problem := self._judge(data).refusal):
+                raise UserError(problem)
+        self._compared_data = data
+
+    def _judge(self, data: TrainingData) -> Verdict:
+        source = None if self._rank.trainer.collectives.is_elastic else self.batch_group.source
+        description = data.describe_loop() | data.describe_samples()
+        verdict = Verdict(*self._combine(description, partial(judge, source=source, pipelines=self.num_pipelines)))
+        if verdict.warning is not None:
+            self._warn_once(verdict.warning)
+        self._verdict = verdict
+        return verdict
+
+    def compare_evaluation_data(self, own_checksum: int, name: str) -> None:
+        """Warn if the ranks have loaded different batches in the evaluation whose metrics have this prefix."""
+        with self._call():
+            self._rank.agree("evaluate")
+            if self._is_alike(own_checksum):
+                return
+        source = self.batch_group.source
+        effect = f"all get the metrics of rank {source}'s samples alone, and the predictions in its order"
+        if self._rank.trainer.collectives.is_elastic:
+            effect += " or in that of their own pipeline's first stage"
+        self._warn_once(
+            f"the ranks have different {name} samples, or have them in different orders, so {effect}; {SEED_REMEDY}"
+        )
+
+    # --- gradients
+
+    def _why_no_gradients(self) -> str | None:
+        if self.is_split:
+            return gradients.IN_STAGES
+        if self._rank.trainer.collectives.is_elastic and self.num_pipelines > 1:
+            return gradients.NOT_AVERAGED
+        return None
+
+    def _keep_gradients(self, by_slot: Sequence[Tensor | None]) -> None:
+        self._kept_gradients = list(zip(self._rank.trainer.stage.weights.parameters, by_slot, strict=True))
+
+    @contextmanager
+    def showing_gradients(self) -> Iterator[None]:
+        """Let the body read the last update's gradients, or refuse it when it tries. Trainer's loop clears them."""
+        if (why := self._why_no_gradients()) is not None:
+            with gradients.refusing_reads(self.model, "a callback's on_optimizer_step", why):
+                yield
+            return
+        with replaced(self, _shown_gradients=self._kept_gradients):
+            self._kept_gradients = ()
+            gradients.attach(self._shown_gradients)
+            yield
+
+    # --- agreement
 
     def _warn_once(self, text: str) -> None:
         if text not in self._has_warned:
@@ -198,19 +331,39 @@ class TrainerJob(Pipeline):
             with logging_rank(0 if self.is_main else -1):
                 logger.warning(f"warning: {text}")
 
-    # --- agreement
-
     def _add_up(self, values: Mapping[str, float]) -> dict[str, float]:
+        total = self._rank.trainer.collectives.sum_over_all(dict(values))
+        self._check_connected()  # else `total` is this rank's alone
+        return total
+
+    def _combine(self, value: Any, reduce: Callable[[list[Any]], Any]) -> Any:
+        try:
+            return combine(self._rank.trainer.collectives, value, reduce)
+        except DEFERRED_ERRORS:
+            self._has_failed = True
+            self._check_connected()
+            raise
+
+    def _check_connected(self) -> None:
         collectives = self._rank.trainer.collectives
-        total = collectives.sum_over_all(dict(values))
         if isinstance(collectives, ElasticCollectives):
             client = collectives.elastic_group.client
-            if client.fenced or client.failure is not None:  # `total` is then this rank's alone
+            if client.fenced or client.failure is not None:
                 self._has_failed = True
                 raise client.failure or PeerLost(
                     f"pipeline {self.pipeline} was declared lost, and cannot rejoin a Trainer"
                 )
-        return total
+
+    def _is_alike(self, value: Any) -> bool:
+        return bool(self._combine(value, lambda values: all(other == values[0] for other in values)))
+
+    def of_main(self, value: Any) -> Any:
+        """Return the main rank's JSON value; the lowest rank's, if that one has just been lost."""
+
+        def choose(rows: list[Any]) -> Any:
+            return next((row for row in rows if row["is_main"]), rows[0])["value"]
+
+        return self._combine({"is_main": self.is_main, "value": value}, choose)
 
     def vote(self, wishes: Mapping[str, bool]) -> tuple[set[str], Decision]:
         """Return what any rank wishes, and what follows from the signals that ranks have received; also a barrier."""
@@ -224,11 +377,14 @@ class TrainerJob(Pipeline):
             total, live=len(self.live), min_replicas=self.settings.min_replicas or 1
         )
 
-    def reference(self, value: Any) -> Any:
-        """Return one rank's JSON value, the same on all."""
+    def main_metrics(self, metrics: Any) -> dict[str, Any]:
+        """Return those of the main rank's metrics that can be sent; on that rank itself, none."""
+        if self.world.size == 1:
+            return {}
         with self._call():
             self._rank.agree("evaluate")
-            return self._rank.trainer.collectives.reference_value(value)
+            rank, shared = self.of_main([self.rank, sendable(metrics) if isinstance(metrics, Mapping) else {}])
+        return {} if rank == self.rank else shared
 
     def from_pipeline(self, source: int, value: Any) -> Any:
         """Return the nested host tensors that this stage has in one pipeline of a static job."""
@@ -289,6 +445,7 @@ class TrainerJob(Pipeline):
             raise UserError("this Trainer's job has ended, by end() or because another has begun; use it before that")
         with self._own_methods(), super()._call():
             yield
+        gradients.attach(self._shown_gradients)  # a callback's call has cleared them
 
     @contextmanager
     def _own_methods(self) -> Iterator[None]:
@@ -338,15 +495,14 @@ class TrainerJob(Pipeline):
         self.export(save_directory, processing_class=False)
 
 
-def _named(total: Mapping[str, float], prefix: str) -> dict[str, float]:
-    return {key.removeprefix(prefix): value for key, value in total.items() if key.startswith(prefix)}
-
-
-def _not_a_mean(world: World, *, is_split: bool) -> str:
-    effects = [
-        "it is averaged over --microbatches nevertheless"
-        if is_split
-        else "so each pipeline runs its share of a batch as one micro-batch, unless you give --microbatches"
-    ]
-    effects += ["as under DDP, it differs from the loss of the global batch"] * (world.num_pipelines > 1)
-    return f"warning: the loss of a batch is not a mean over its labels or samples; {'; '.join(effects)}"
+def _not_a_mean(mean: Mean, world: World, *, is_split: bool) -> str:
+    clauses = [f"the loss of a batch is {mean.value}"]
+    if is_split:
+        clauses.append("it is averaged over --microbatches nevertheless")
+    else:
+        batch = "any other batch" if mean is Mean.EVEN_BATCHES else "a batch"
+        clauses.append(f"so each pipeline runs its share of {batch} as one micro-batch, unless you give --microbatches")
+    if world.num_pipelines > 1:
+        clauses.append("as under DDP, it differs from the loss of the global batch")
+    clauses.append("trainer.loss_is_mean_over states what it is a mean of")
+    return "; ".join(clauses)

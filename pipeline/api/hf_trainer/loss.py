@@ -1,25 +1,25 @@
 """A Trainer's `compute_loss` as the loss of a pipeline, and the values that it records for the log.
 
 Only the last stage runs it to its end, once per micro-batch, and start-up runs it several times. So what it leaves in
-the trainer's attributes would be wrong, and is undone. Those of TRL's `SFTTrainer` are computed from the whole step.
+the trainer's attributes would be wrong, and is undone. For the metrics of TRL's trainers, see `trl_metrics.py`.
 """
 
 from __future__ import annotations
 
+import inspect
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
+from pipeline.api.hf_trainer.trl_metrics import TrlMetrics, trl_class
 from pipeline.api.own_module import replaced
 from pipeline.models.snapshot import Reachable, Snapshot
 from pipeline.models.tensor_access import tensors_in
 
-_SFT_STATE = frozenset({"_metrics", "_total_train_tokens"})
-_SFT_MEANS = ("entropy", "mean_token_accuracy", "aux_loss")
+LONG_RUN_STEPS = 100_000  # stands for the length of a run that has not begun
 
 
 class TrainerLoss:
@@ -31,66 +31,92 @@ class TrainerLoss:
     Attributes:
         left_out: the attributes, and "log" for calls of that method, in which `compute_loss` has recorded values.
         has_labels: false if the model is cut on a batch for prediction, whose outputs then stand in for a loss.
+        trl_metrics: those of one of TRL's trainers.
     """
 
     def __init__(self, trainer: Any, inherited: Collection[str]) -> None:
-        self._trainer, self._inherited = trainer, inherited
-        self._is_sft = any(
-            each.__name__ == "SFTTrainer" and each.__module__.startswith("trl.") for each in type(trainer).__mro__
-        )
         self.left_out: set[str] = set()
         self.has_labels = True
+        self.trl_metrics = None if trl_class(trainer) is None else TrlMetrics(trainer)
+        self._trainer = trainer
+        self._inherited = inherited
+        self._collected: dict[int, dict[str, float]] | None = None
 
-    def __call__(self, model: nn.Module, batch: Mapping[str, Any]) -> tuple[Tensor, dict[str, float]]:
-        trainer, inputs = self._trainer, dict(batch["inputs"])
+    @property
+    def stated_mean(self) -> Any:
+        """What the user says that the loss is a mean over, if anything."""
+        stated = self._trainer.loss_is_mean_over
+        if inspect.ismethod(stated) and not inspect.signature(stated).parameters:  # a plain function in a class body
+            return stated.__func__
+        return stated
+
+    @property
+    def is_custom(self) -> bool:
+        """Whether the trainer computes the loss with code other than that of transformers and TRL."""
+        module = str(getattr(self._trainer.compute_loss, "__module__", None))
+        return self._trainer.compute_loss_func is not None or not module.startswith(("transformers.", "trl."))
+
+    @property
+    def adds_router_loss(self) -> bool:
+        """Whether one of TRL's trainers adds the auxiliary loss of a mixture of experts."""
+        return self.trl_metrics is not None and bool(getattr(self._trainer, "aux_loss_enabled", False))
+
+    def __call__(self, model: nn.Module, batch: Mapping[str, Any]) -> Tensor:
+        trainer = self._trainer
+        inputs = dict(batch["inputs"])
         if not self.has_labels:
             if getattr(getattr(model, "config", None), "is_encoder_decoder", False) and "input_ids" in inputs:
                 inputs.setdefault("decoder_input_ids", inputs["input_ids"])
-            return next(each for each in tensors_in(model(**inputs)) if each.is_floating_point()).mean(), {}
-        with trainer.compute_loss_context_manager():
+            return next(output for output in tensors_in(model(**inputs)) if output.is_floating_point()).mean()
+        taking_metrics = nullcontext() if self.trl_metrics is None else self.trl_metrics.taking()
+        with taking_metrics as metrics, trainer.compute_loss_context_manager():
             loss = trainer.compute_loss(model, inputs, num_items_in_batch=batch.get("items"))
-        recorded = trainer._metrics["train" if model.training else "eval"] if self._is_sft else {}
-        if model.training and set(recorded) - {*_SFT_MEANS, "num_tokens"}:  # those of a further subclass
-            self.left_out.add("_metrics")
-        return loss * batch["scale"], {name: recorded[name][-1] for name in _SFT_MEANS if name in recorded}
+        if metrics and self._collected is not None:
+            self._collected[int(batch["number"])] = metrics
+        scaled: Tensor = loss * batch["scale"]
+        return scaled
+
+    @contextmanager
+    def collecting_metrics(self) -> Iterator[dict[int, dict[str, float]]]:
+        """Yield a dict that gets TRL's metrics of the micro-batches that end on this rank, by their numbers."""
+        collected: dict[int, dict[str, float]] = {}
+        with replaced(self, _collected=collected):
+            yield collected
+
+    def at_last_step(self) -> AbstractContextManager[None]:
+        """Return a context in which the trainer's state is that of the end of training."""
+        state = self._trainer.state
+        args = self._trainer.args
+        max_steps = state.max_steps or max(args.max_steps, 0) or LONG_RUN_STEPS
+        return replaced(state, global_step=max_steps - 1, max_steps=max_steps, epoch=args.num_train_epochs)
 
     @contextmanager
     def undoing_records(self) -> Iterator[None]:
         """Restore the attributes of the trainer's subclass after the body, and keep it from logging."""
-        attributes, logged = vars(self._trainer), list[Any]()
-        own = {
+        attributes = vars(self._trainer)
+        of_subclass = {
             name: value for name, value in attributes.items() if name not in self._inherited and not _is_model(value)
         }
-        reached = Reachable(None, own, functions=False)
-        tensors = [
-            (name, each, each._version, each.detach().clone())
-            for name, each in reached.tensors.values()
-            if each.numel() == 1
+        reached = Reachable(None, of_subclass, functions=False)
+        scalars = [
+            (name, tensor, tensor._version, tensor.detach().clone())
+            for name, tensor in reached.tensors.values()
+            if tensor.numel() == 1
         ]
         before = Snapshot({"": attributes, **reached.holders})
         try:
-            with replaced(self._trainer, log=lambda *args, **kwargs: logged.append(args)):
+            with replaced(self._trainer, log=lambda *args, **kwargs: self.left_out.add("log")):
                 yield
         finally:
-            changed = [*before.changes(), *["log"][: len(logged)]]
+            changed = list(before.changes())
             before.restore()
-            for name, tensor, version, value in tensors:
+            for name, tensor, version, value in scalars:
                 if tensor._version != version:
                     changed.append(name)
                     tensor.detach().copy_(value)
-            self.left_out |= {re.split(r"\W", name)[0] for name in changed} - (_SFT_STATE if self._is_sft else set())
-
-    def record(self, means: Mapping[str, float], batches: Sequence[Mapping[str, Any]]) -> None:
-        """Leave in an `SFTTrainer` what its `compute_loss` would have, given a step's means and global batches."""
-        if not self._is_sft:
-            return
-        trainer, recorded = self._trainer, self._trainer._metrics["train"]
-        for batch in batches:
-            tokens = batch["attention_mask"] if "attention_mask" in batch else torch.ones_like(batch["position_ids"])
-            trainer._total_train_tokens += int(tokens.sum())
-            for name in (name for name in _SFT_MEANS if name in means):
-                recorded[name].append(means[name])
-        recorded["num_tokens"] = [trainer._total_train_tokens]
+            if self.trl_metrics is not None and self.trl_metrics.has_unknown:
+                changed.append("_metrics")
+            self.left_out |= {re.split(r"\W", name)[0] for name in changed}
 
 
 def _is_model(value: Any) -> bool:

@@ -12,8 +12,8 @@ from __future__ import annotations
 import os
 import shutil
 from collections import deque
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Iterator, MutableMapping
+from contextlib import ExitStack, contextmanager
 from functools import cache, partial, wraps
 from itertools import cycle, islice
 from pathlib import Path
@@ -26,16 +26,18 @@ from accelerate.utils import send_to_device
 from accelerate.utils.memory import clear_device_cache
 from torch import Tensor, nn
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME, TRAINER_STATE_NAME, TRAINING_ARGS_NAME
-from transformers.trainer_pt_utils import find_batch_size
 from transformers.trainer_utils import has_length
 from transformers.utils import SAFE_WEIGHTS_NAME
 from typing_extensions import override
 
-from pipeline.api.hf_trainer import checks, resuming
-from pipeline.api.hf_trainer.batches import GlobalBatch, KeepingCollator
-from pipeline.api.hf_trainer.job import Step, TrainerJob
+from pipeline.api.hf_trainer import checks, gradients, resuming
+from pipeline.api.hf_trainer.batches import GlobalBatch, KeepingCollator, Step
+from pipeline.api.hf_trainer.differing_data import TrainingData
+from pipeline.api.hf_trainer.evaluation_batches import EvaluationBatches
+from pipeline.api.hf_trainer.job import TrainerJob
 from pipeline.api.hf_trainer.loss import TrainerLoss
 from pipeline.api.hf_trainer.snapshots import STATE_DIRECTORY, TrainerSnapshots
+from pipeline.api.hf_trainer.trl_metrics import trl_class
 from pipeline.api.job import join_job, report_uncaught_errors
 from pipeline.api.options import resolve_options
 from pipeline.api.own_module import replaced
@@ -43,13 +45,15 @@ from pipeline.checkpointing.snapshots import snapshots_for
 from pipeline.cluster.signals import current_watch, saving_on_signals
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
-from pipeline.core.log import logging_rank
+from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import UserError
 from pipeline.models.global_rng import kept_generators
 from pipeline.train.interrupts import Decision
 from pipeline.train.job_identity import identify_trainer
 from pipeline.train.replanning import for_this_attempt, trains_once
 from pipeline.train.startup import set_up_device
+
+logger = get_logger(__name__)
 
 T = TypeVar("T", bound=type)
 LAST_CHECKPOINT = "last checkpoint"  # the key under which the launcher learns of one
@@ -61,13 +65,20 @@ class Trainer(transformers.Trainer):
 
     `per_device_train_batch_size` is the batch size of a pipeline.
 
+    Attributes:
+        loss_is_mean_over: "labels", "samples", "none", or a function from a batch to the number that its loss is
+            divided by. If it is not set by the first step or evaluation, the loss is tested.
+
     Raises:
         UserError: the arguments, the subclass or the version of transformers ask for what a pipeline cannot do.
     """
 
+    loss_is_mean_over: str | Callable[[Any], Any] | None = None
+
     args: Any
     model: Any
     state: Any
+    current_flos: Any
     lr_scheduler: Any
     preprocess_logits_for_metrics: Any
 
@@ -84,11 +95,17 @@ class Trainer(transformers.Trainer):
         self._batches: list[GlobalBatch] = []  # of the current update
         self._snapshots: TrainerSnapshots | None = None  # under --replan
         self._wants_snapshot = False
+        self._data_of_run = TrainingData(self)
+        self._rest_of_step: ExitStack | None = None  # ends when the outermost `training_step` returns
+        self._evaluation_loops = 0  # that have run
+        self._will_share_metrics = False
         self.current_gradient_accumulation_steps = 1
         with replaced(args, enable_jit_checkpoint=False):  # SIGTERM saves in any case
             super().__init__(model, args, *more, **named)
         self._inherited = set(vars(self)) - before
         self._adapt_accelerator()
+        self._wrap_evaluation("evaluate")
+        self._wrap_evaluation("predict")
         self.add_callback(_SaveOnSignal(self))
         identify_trainer(lambda: resolve_options(checks.options_of(args), []).settings, self, self._world)
 
@@ -200,12 +217,40 @@ class Trainer(transformers.Trainer):
         with (
             saving_on_signals(settings.grace_s, self._world.control),
             replaced(self, get_train_dataloader=get_train_dataloader, create_optimizer=lambda *_: self.optimizer),
+            replaced(self, _data_of_run=TrainingData(self), _batches=[]),
+            self._guarding_gradients(),
         ):
             result = super().train(self._checkpoint_to_resume(resume_from_checkpoint), *more, **named)
             if self._is_started:
                 self._running.synchronise()
                 self._finish_snapshots()
         return result
+
+    @contextmanager
+    def _guarding_gradients(self) -> Iterator[None]:
+        """Wrap the places of the loop at which the stock class has gradients; see `gradients.py`."""
+        handler = self.callback_handler
+        run_step = self.training_step
+        after_batch = handler.on_substep_end
+        after_update = handler.on_optimizer_step
+
+        def training_step(*more: Any, **named: Any) -> Any:
+            with ExitStack() as stack, replaced(self, _rest_of_step=stack):
+                return run_step(*more, **named)
+
+        def on_substep_end(*more: Any, **named: Any) -> Any:
+            with gradients.refusing_reads(self.model, "a callback's on_substep_end", gradients.WITHIN_UPDATE):
+                return after_batch(*more, **named)
+
+        def on_optimizer_step(*more: Any, **named: Any) -> Any:
+            with self._running.showing_gradients():
+                return after_update(*more, **named)
+
+        with (
+            replaced(self, training_step=training_step),
+            replaced(handler, on_substep_end=on_substep_end, on_optimizer_step=on_optimizer_step),
+        ):
+            yield
 
     def _checkpoint_to_resume(self, given: Any) -> Any:
         if self._attempt is not None and self._has_trained:
@@ -235,15 +280,25 @@ class Trainer(transformers.Trainer):
     @override
     def training_step(self, model: nn.Module, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
         """Return 0 for all batches of an update but the last, and for that the loss of them all."""
-        job, batches = self._running, self._batches
+        rest_of_step = self._rest_of_step
+        if rest_of_step is not None:
+            rest_of_step.close()
         model.train()
-        batches.append(self._global_batch(inputs))
-        if len(batches) > self.current_gradient_accumulation_steps:
+        self._batches.append(self._global_batch(inputs))
+        if len(self._batches) > self.current_gradient_accumulation_steps:
             self._refuse_own_step()
-        if len(batches) < self.current_gradient_accumulation_steps:
-            return torch.zeros((), device=self.args.device)
+        loss = 0.0
+        if len(self._batches) == self.current_gradient_accumulation_steps:
+            loss = self._update_pipeline(num_items_in_batch)
+        if rest_of_step is not None:
+            reader = f"{type(self).__name__}.training_step"
+            rest_of_step.enter_context(gradients.refusing_reads(self.model, reader, gradients.WITHIN_UPDATE))
+        return torch.tensor(loss, device=self.args.device)
+
+    def _update_pipeline(self, num_items_in_batch: Any) -> float:
+        job = self._running
         if not job.is_started:
-            self._start(batches[0])
+            self._start(self._batches[0])
         if not job.loss.has_labels:
             raise UserError(
                 "the model was cut for predictions without labels; give the Trainer its train_dataset at once"
@@ -256,12 +311,25 @@ class Trainer(transformers.Trainer):
         if is_scaled is None:
             is_counted = self.model_accepts_loss_kwargs and num_items_in_batch is not None
             is_scaled = is_counted or self.compute_loss_func is not None
-        loss = job.update(Step(batches, num_items_in_batch, is_scaled))
+        loss = job.update(Step(self._batches, num_items_in_batch, is_scaled), self._data_of_run)
         if job.loss.left_out:
-            vars(self)["log"] = partial(transformers.Trainer.log, self)
+            vars(self)["log"] = self._log_without_records
         if self.args.torch_empty_cache_steps and self.state.global_step % self.args.torch_empty_cache_steps == 0:
             clear_device_cache()
-        return torch.tensor(loss, device=self.args.device)
+        return loss
+
+    def _log_without_records(self, logs: dict[str, float], *more: Any, **named: Any) -> None:
+        """Stand in for the `log` of a subclass whose records of training are undone; those of evaluations are not."""
+        if self._will_share_metrics:
+            entries = len(self.state.log_history)
+            try:
+                return type(self).log(self, logs, *more, **named)
+            except (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
+                if len(self.state.log_history) > entries:
+                    raise
+                logger.debug("the subclass's log() needs the records of training: %r", error)
+        library_class = trl_class(self) or transformers.Trainer
+        library_class.log(self, logs, *more, **named)
 
     @override
     def _maybe_log_save_evaluate(self, *more: Any, **named: Any) -> None:
@@ -269,7 +337,11 @@ class Trainer(transformers.Trainer):
         self._batches.clear()
         if not self._is_started:
             return super()._maybe_log_save_evaluate(*more, **named)
-        control, decision = self.control, self._agree()
+        control = self.control
+        decision = self._agree()
+        if self._running.data_differ:  # the loop has counted this rank's own batches
+            counted = [self.current_flos, self.state.num_input_tokens_seen]
+            self.current_flos, self.state.num_input_tokens_seen = self._running.of_main(counted)
         if decision.number:
             control.should_evaluate = control.should_save = False
         saves = control.should_save
@@ -332,6 +404,47 @@ class Trainer(transformers.Trainer):
 
     # --- evaluation
 
+    def _wrap_evaluation(self, name: str) -> None:
+        """Make a method return the main rank's metrics. An override could not: a subclass may add some after it."""
+
+        @wraps(getattr(self, name))
+        def with_main_metrics(*more: Any, **named: Any) -> Any:
+            return self._evaluate_and_share(partial(getattr(type(self), name), self), False, *more, **named)
+
+        vars(self)[name] = with_main_metrics
+
+    @override
+    def _evaluate(self, *more: Any, **named: Any) -> Any:
+        with replaced(self, evaluate=partial(self._evaluate_and_share, self.evaluate, True)):
+            return super()._evaluate(*more, **named)
+
+    def _evaluate_and_share(self, method: Callable[..., Any], on_all_ranks: bool, /, *more: Any, **named: Any) -> Any:
+        """Return the result of `evaluate` or `predict` with the main rank's metrics.
+
+        Args:
+            on_all_ranks: whether all are known to call it. One alone may call an override that runs no evaluation loop.
+        """
+        loops = self._evaluation_loops
+        was_stopping = self.control.should_training_stop
+        with replaced(self, _will_share_metrics=True):
+            result = method(*more, **named)
+        if self._will_share_metrics or not self._is_started:  # in an outer call, or not connected yet
+            return result
+        if not on_all_ranks and self._evaluation_loops == loops:
+            return result
+
+        metrics = getattr(result, "metrics", result)
+        of_main = self._running.main_metrics(metrics)
+        self._follow_main()
+        if result is None:
+            return of_main or None
+        if isinstance(metrics, MutableMapping):
+            deciding = "eval_" + str(self.args.metric_for_best_model).removeprefix("eval_")
+            if deciding in of_main and metrics.get(deciding) != of_main[deciding]:
+                self.control.should_training_stop = was_stopping  # early stopping has seen another value on this rank
+            metrics.update(of_main)
+        return result
+
     @override
     def evaluation_loop(
         self,
@@ -344,25 +457,17 @@ class Trainer(transformers.Trainer):
         job = self._ensure_started(dataloader)
         job.synchronise()
         loss_only = self.args.prediction_loss_only if prediction_loss_only is None else prediction_loss_only
-        shared = self._predicting_ahead(dataloader, loss_only, ignore_keys)
-        with job.evaluating(), shared if self._may_share(dataloader) else self._counting_samples(dataloader):
-            output: Any = super().evaluation_loop(dataloader, description, loss_only, ignore_keys, metric_key_prefix)
-        numbers = {name: value for name, value in output.metrics.items() if isinstance(value, int | float)}
-        output.metrics.update(job.reference(numbers))  # devices may round differently, and all must decide alike
+        batches: Any = EvaluationBatches(dataloader, job.batch_group)
+        with job.evaluating(), ExitStack() as stack:
+            stack.callback(setattr, self.callback_handler, "eval_dataloader", dataloader)  # one rank may read this
+            if self._may_share(dataloader):
+                stack.enter_context(self._predicting_ahead(batches, loss_only, ignore_keys))
+            output: Any = super().evaluation_loop(batches, description, loss_only, ignore_keys, metric_key_prefix)
+        self._evaluation_loops += 1
+        job.compare_evaluation_data(batches.checksum, metric_key_prefix)
+        output.metrics.update(job.main_metrics(output.metrics))  # devices may round differently
         self._follow_main()
         return output
-
-    def _counting_samples(self, loader: Any) -> AbstractContextManager[None]:
-        """Weight the loss of a stream's last batch by its samples, as the loader that dispatches batches does."""
-        if has_length(loader) or not hasattr(loader, "remainder"):
-            return nullcontext()
-        predict = self.prediction_step
-
-        def prediction_step(model: nn.Module, inputs: Any, *more: Any, **named: Any) -> Any:
-            loader.remainder = find_batch_size(inputs) or -1  # type: ignore[no-untyped-call]
-            return predict(model, inputs, *more, **named)
-
-        return replaced(self, prediction_step=prediction_step)
 
     def _may_share(self, loader: Any) -> bool:
         """Whether the pipelines may divide an evaluation: none may be lost, and no subclass sees the batches."""
@@ -515,17 +620,22 @@ def _adapted(kind: type) -> type:
     if kind is transformers.Trainer or issubclass(kind, Trainer):
         return Trainer if kind is transformers.Trainer else kind
     checks.check_class(kind, Trainer)
-    build = kind.__init__
 
-    @wraps(build)
+    @wraps(kind.__init__)
     def build_on_host(self: Any, *more: Any, **named: Any) -> None:
         args: Any = named.get("args", next(iter(more[1:]), None))
         if isinstance(named.get("model", next(iter(more), None)), str) and hasattr(args, "model_init_kwargs"):
             args.model_init_kwargs = {"device_map": None, **(args.model_init_kwargs or {})}  # TRL would fill all GPUs
-        build(self, *more, **named)
+        super(adapted, self).__init__(*more, **named)  # heturun's, if `kind` has none of its own
+        if "_job" not in vars(self):
+            raise UserError(
+                f"{kind.__name__}.__init__ calls Trainer.__init__ by name or not at all, which skips heturun's; call "
+                "super().__init__"
+            )
 
     members = {"__module__": __name__, "__doc__": kind.__doc__, "__init__": build_on_host}
-    return type(kind.__name__, (kind, Trainer), members)
+    adapted: Any = type(kind.__name__, (kind, Trainer), members)
+    return adapted  # type: ignore[no-any-return]
 
 
 Seq2SeqTrainer: Any = _adapted(transformers.Seq2SeqTrainer)

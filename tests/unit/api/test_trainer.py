@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import re
 import runpy
 import sys
+from functools import partial
 
 import pytest
 import torch
@@ -17,7 +19,7 @@ import heturun
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.errors import UserError
 from tests.helpers.log_capture import logged_lines
-from tests.helpers.trainer_scripts import bert, llama, sequences, tokenizer
+from tests.helpers.trainer_scripts import GradientSums, bert, llama, sequences, tokenizer
 
 pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.27")
@@ -105,6 +107,222 @@ def test_a_loss_that_is_no_mean_is_not_split_and_gets_a_warning(monkeypatch):
     with logged_lines() as lines:
         make(with_loss(heturun.Trainer, across_samples)).train()
     assert sum("is not a mean over its labels or samples" in line for line in lines) == 1
+
+
+def per_label(trainer, logits, labels):
+    return torch.nn.functional.cross_entropy(logits.transpose(1, 2), labels)
+
+
+def of_both_kinds(trainer, logits, labels):
+    return per_label(trainer, logits, labels) + per_sample(trainer, logits, labels)
+
+
+def warming_up(trainer, logits, labels):
+    coefficient = trainer.state.global_step / 10
+    return per_label(trainer, logits, labels) + coefficient * per_sample(trainer, logits, labels)
+
+
+def in_training_only(trainer, logits, labels):
+    return per_label(trainer, logits, labels) + trainer.model.training * per_sample(trainer, logits, labels)
+
+
+def said_of_loss(trainer):
+    """Train, and return the lines that say what the loss is."""
+    with logged_lines() as lines:
+        trainer.train()
+    return " ".join(line for line in lines if "the loss of a batch is" in line)
+
+
+def adapted_llama(dtype):
+    peft = pytest.importorskip("peft")
+    model = llama(transformers.LlamaForTokenClassification, num_labels=3)
+    return peft.get_peft_model(model.to(dtype), peft.LoraConfig(r=2, target_modules=["q_proj", "v_proj"]))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize(
+    ("function", "expected"),
+    [
+        (per_label, "is a mean over the labels"),
+        (per_sample, "is a mean over the samples"),
+        (of_both_kinds, "is not a mean"),
+        (warming_up, "is not a mean"),
+        (in_training_only, "is not a mean"),
+    ],
+)
+def test_the_kind_of_mean_is_found_in_any_precision(function, expected, dtype):
+    trainer = make(with_loss(heturun.Trainer, function), model=lambda: adapted_llama(dtype), arguments={"max_steps": 2})
+    assert expected in said_of_loss(trainer)
+
+
+@pytest.mark.parametrize(("function", "expected"), [(per_label, "labels"), (per_sample, "samples")])
+def test_the_closest_candidate_wins_if_the_arithmetic_stays_coarse(function, expected):
+    def in_bfloat16(trainer, logits, labels):
+        return 1000 + function(trainer, logits.bfloat16().float(), labels)  # so both are within the tolerance
+
+    assert f"is a mean over the {expected}" in said_of_loss(make(with_loss(heturun.Trainer, in_bfloat16)))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_the_divergence_of_an_adapter_from_its_base_is_seen_although_it_starts_at_zero(dtype):
+    class Anchored(heturun.Trainer):
+        def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+            outputs = model(**inputs)
+            with torch.no_grad():
+                target = base(**inputs).logits.float().softmax(-1)
+            scores = outputs.logits.float().log_softmax(-1)
+            return outputs.loss + torch.nn.functional.kl_div(scores, target, reduction="batchmean")
+
+    trainer = make(Anchored, model=lambda: adapted_llama(dtype), arguments={"max_steps": 1})
+    base = copy.deepcopy(trainer.model).eval()
+    assert "is not a mean" in said_of_loss(trainer)
+
+
+def even_at_first():
+    """Return the options for data whose first update has samples of one length."""
+    tokens = [ids[:4] for ids in sequences(12, 0)] + sequences(12, 1)
+    rows = [{"input_ids": ids, "labels": [token % 3 for token in ids]} for ids in tokens]
+    return {"rows": rows, "arguments": {"train_sampling_strategy": "sequential"}}
+
+
+@pytest.mark.parametrize("function", [per_label, per_sample])
+def test_a_first_batch_of_equal_lengths_does_not_hide_the_kind_of_mean(function):
+    kinds = (with_loss(base, function) for base in (heturun.Trainer, transformers.Trainer))
+    assert_close(*(trained(make(kind, **even_at_first())) for kind in kinds))
+
+
+@pytest.mark.parametrize("steps", [1, 2])
+def test_a_loss_of_both_kinds_gets_its_warning_with_the_first_unequal_lengths(steps):
+    trainer = make(with_loss(heturun.Trainer, of_both_kinds), **even_at_first())
+    trainer.args.max_steps = steps
+    assert ("warning: the loss of a batch is a mean only while" in said_of_loss(trainer)) == (steps == 2)
+
+
+@pytest.mark.parametrize("obeys_switch", [True, False])
+def test_products_in_tf32_do_not_pass_for_a_loss_that_is_no_mean(monkeypatch, request, obeys_switch):
+    def rounded(values):
+        if obeys_switch and not torch.backends.cuda.matmul.allow_tf32:
+            return values
+        short = ((values.detach().contiguous().view(torch.int32) + 4096) & -8192).view(torch.float32)
+        return values + (short - values.detach())
+
+    def forward(self, inputs):
+        pieces = 1 if len(inputs) > 4 else 2  # cuBLAS sums in an order that depends on the batch
+        pairs = zip(rounded(inputs).chunk(pieces, -1), rounded(self.weight).chunk(pieces, -1), strict=True)
+        return sum(left @ right.T for left, right in pairs) + self.bias
+
+    def model():
+        sizes = {"hidden_size": 128, "intermediate_size": 256, "num_hidden_layers": 6, "num_attention_heads": 2}
+        config = transformers.BertConfig(vocab_size=32, num_labels=3, initializer_range=0.2, **sizes)
+        return transformers.BertForTokenClassification(config)
+
+    monkeypatch.setattr(torch.nn.Linear, "forward", forward)
+    matmul = torch.backends.cuda.matmul
+    for switch in ("fp32_precision", "allow_tf32"):
+        request.addfinalizer(partial(setattr, matmul, switch, getattr(matmul, switch)))
+    matmul.allow_tf32 = True
+    assert "is a mean over the labels" in said_of_loss(make(heturun.Trainer, model=model, arguments={"max_steps": 1}))
+    assert matmul.allow_tf32
+
+
+@pytest.mark.parametrize(
+    ("is_used", "expected"), [(True, "a router's auxiliary loss"), (False, "is a mean over the labels")]
+)
+def test_a_routers_loss_is_recognised_however_small(is_used, expected):
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "vocab_size": 32}
+    heads = {"num_attention_heads": 2, "num_key_value_heads": 2}
+    config = transformers.MixtralConfig(output_router_logits=is_used, router_aux_loss_coef=1e-7, **sizes, **heads)
+    trainer = make(heturun.Trainer, model=lambda: transformers.MixtralForCausalLM(config), arguments={"max_steps": 1})
+    assert expected in said_of_loss(trainer)
+
+
+def test_a_stated_count_weights_the_microbatches():
+    def over_positive_labels(trainer, logits, labels):
+        return per_label(trainer, logits, labels.masked_fill(labels == 0, -100))
+
+    trainer = make(with_loss(heturun.Trainer, over_positive_labels))
+    trainer.loss_is_mean_over = lambda batch: (batch["labels"] > 0).sum()
+    assert_close(trained(trainer), trained(make(with_loss(transformers.Trainer, over_positive_labels))))
+
+
+def test_a_stated_kind_of_mean_replaces_the_test():
+    for stated, expected in {"labels": "over the labels", "samples": "over the samples", "none": "not a mean"}.items():
+        trainer = make(with_loss(heturun.Trainer, per_label if stated == "none" else across_samples))
+        trainer.loss_is_mean_over = stated
+        assert expected in said_of_loss(trainer)
+    trainer = make(heturun.Trainer)
+    trainer.loss_is_mean_over = "tokens"
+    with pytest.raises(UserError, match="loss_is_mean_over is 'tokens'; give 'labels', 'samples', 'none'"):
+        trainer.train()
+
+
+def test_a_callback_reads_the_clipped_gradients_and_can_freeze_weights_by_them():
+    class Pruning(GradientSums):
+        def on_optimizer_step(self, args, state, control, model, **named):
+            trainer.evaluate(trainer.train_dataset[:2])  # which must not clear them
+            super().on_optimizer_step(args, state, control, model, **named)
+            with_gradient = [parameter for parameter in model.parameters() if parameter.grad is not None]
+            max(with_gradient, key=lambda parameter: parameter.grad.norm()).requires_grad = False
+
+        def on_step_end(self, args, state, control, model, **_):
+            assert all(parameter.grad is None for parameter in model.parameters())
+
+    results = []
+    for kind in (heturun.Trainer, transformers.Trainer):
+        callback = Pruning()
+        trainer = make(kind, callbacks=[callback], arguments={"max_grad_norm": 0.1})
+        results.append((trained(trainer), callback.sums))
+    assert_close(*results, atol=1e-5, rtol=1e-4)
+
+
+def test_reading_gradients_within_an_update_is_refused_by_name():
+    class Early(transformers.TrainerCallback):
+        def on_substep_end(self, args, state, control, model, **_):
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+
+    class Watching(heturun.Trainer):
+        def training_step(self, model, *more):
+            loss = super().training_step(model, *more)
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            return loss
+
+    with pytest.raises(UserError, match=r"^Early\.on_substep_end reads the gradients"):
+        make(heturun.Trainer, callbacks=[Early()]).train()
+    trainer = make(Watching)
+    with pytest.raises(UserError, match=r"^Watching\.training_step reads the gradients"):
+        trainer.train()
+    assert trainer.model.classifier.weight.grad is None
+
+
+def test_a_subclass_without_a_constructor_is_adapted():
+    class Further(with_loss(transformers.Trainer, per_sample)):
+        pass
+
+    assert_close(trained(make(heturun.adapt_trainer(Further))), trained(make(Further)))
+
+
+def test_a_constructor_that_skips_the_adapter_is_refused():
+    class ByName(transformers.Trainer):
+        def __init__(self, **named):
+            transformers.Trainer.__init__(self, **named)
+
+    with pytest.raises(UserError, match=r"ByName\.__init__ calls Trainer\.__init__ by name"):
+        make(heturun.adapt_trainer(ByName))
+
+
+def test_what_a_subclass_records_in_an_evaluation_is_logged():
+    class Recording(transformers.Trainer):
+        def compute_loss(self, model, inputs, *more, **named):
+            self.tokens = int(inputs["attention_mask"].sum())
+            return super().compute_loss(model, inputs, *more, **named)
+
+        def log(self, logs, start_time=None):
+            logs["tokens"] = self.tokens
+            super().log(logs, start_time)
+
+    trainer = make(heturun.adapt_trainer(Recording))
+    trainer.train()
+    assert trainer.evaluate([{"input_ids": [4, 5, 6], "labels": [0, 1, 2]}])["tokens"] == 3
 
 
 def test_what_compute_loss_records_is_left_out_with_one_warning():

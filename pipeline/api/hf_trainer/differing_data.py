@@ -1,0 +1,196 @@
+"""Decide what to do when the ranks of a Trainer's job have loaded different training batches.
+
+    a data set or sampler says that it is one rank's share    refuse: the other shares would not be trained on
+    the ranks would make different numbers of steps           refuse
+    the same samples in another order                         all use one rank's batches
+    other samples, as after an unseeded split                 the same, with a warning
+    no sample is known to be on all ranks                     each pipeline uses its own, with a warning
+
+Samples that no other rank has do not prove a division by rank: an unseeded subset of a large corpus looks alike.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.utils._pytree import tree_map
+from torch.utils.data import DistributedSampler, IterableDataset, Subset
+from transformers.trainer_utils import has_length
+
+from pipeline.api.hf_trainer.exchange import digest
+from pipeline.core.log import get_logger
+from pipeline.models.global_rng import seeded
+
+logger = get_logger(__name__)
+
+READ_SAMPLES = 10_000
+READ_S = 10.0
+STRIDED_INDICES = 16  # that are looked at to recognise every n-th row
+SEED_REMEDY = "call transformers.set_seed before the data are made, split or shuffled, and do not divide them by rank"
+
+
+class Verdict(NamedTuple):
+    """What follows from the ranks' data; `is_shared` says that all pipelines are to use one rank's batches."""
+
+    is_shared: bool = False
+    warning: str | None = None
+    refusal: str | None = None
+
+
+class TrainingData:
+    """This rank's data in one call of a trainer's `train`."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+
+    def describe_loop(self) -> dict[str, Any]:
+        """Return what is known of this rank's training data without reading any, as JSON."""
+        trainer = self._trainer
+        loader = trainer.callback_handler.train_dataloader
+        dataset = getattr(loader, "dataset", None)
+        steps_per_epoch = None
+        if has_length(loader):
+            steps_per_epoch = math.ceil(len(loader) / trainer.args.gradient_accumulation_steps)
+        return {
+            "size": len(dataset) if has_length(dataset) else None,  # type: ignore[arg-type]
+            "steps_per_epoch": steps_per_epoch,
+            "max_steps": trainer.state.max_steps,
+            "share": _share_of_sampler(loader) or _share_of_dataset(trainer.train_dataset),
+        }
+
+    def describe_samples(self) -> dict[str, Any]:
+        """Return the digests of this rank's first training samples, and whether those are all, as JSON."""
+        digests: list[int] = []
+        is_complete = False
+        deadline = time.monotonic() + READ_S
+        try:
+            with seeded(0):
+                for sample in _samples_of(self._trainer.callback_handler.train_dataloader.dataset):
+                    if len(digests) == READ_SAMPLES or time.monotonic() > deadline:
+                        break
+                    digests.append(digest(tree_map(_as_tensor, sample)))
+                else:
+                    is_complete = True
+        except Exception as error:  # the data then count as unknown, which gets a warning
+            logger.debug("the training samples cannot be compared: %r", error)
+        return {"digests": sorted(digests), "is_complete": is_complete}
+
+
+def judge(ranks: Sequence[Mapping[str, Any]], *, source: int | None, pipelines: int) -> Verdict:
+    """Return the verdict on each rank's `describe_loop` and `describe_samples`.
+
+    Args:
+        source: the rank whose batches all pipelines can use; None if they cannot send each other any.
+    """
+    digests = [set(rank["digests"]) for rank in ranks]
+    have_common_samples = bool(set.intersection(*digests))
+    are_complete = all(rank["is_complete"] for rank in ranks)
+    contents = {(rank["size"], *rank["digests"]) for rank in ranks}
+    have_same_samples = have_common_samples and len(contents) == 1
+
+    refusal = _division_by_rank(ranks, are_disjoint=are_complete and not have_common_samples) or _unequal_steps(ranks)
+    if refusal is not None:
+        return Verdict(refusal=refusal)
+
+    is_shared = source is not None and (have_common_samples or pipelines == 1)
+    if have_same_samples and (is_shared or pipelines == 1):
+        return Verdict(is_shared)
+    if have_same_samples:
+        finding = "make different batches of their training samples"
+    elif are_complete:
+        finding = "have different training samples"
+    else:
+        finding = "have different training samples, or have them in different orders"
+    if is_shared:
+        effect = f"only those of rank {source} are trained on"
+    else:
+        effect = "each pipeline takes its rows of its first stage's batches, and an epoch may miss or repeat samples"
+    return Verdict(is_shared, warning=f"the ranks {finding}, so {effect}; {SEED_REMEDY}")
+
+
+def _division_by_rank(ranks: Sequence[Mapping[str, Any]], *, are_disjoint: bool) -> str | None:
+    shares = [rank["share"] for rank in ranks]
+    if not all(shares) or all(share["index"] == shares[0]["index"] for share in shares):
+        return None
+    if not (are_disjoint or all(share["is_certain"] for share in shares)):
+        return None
+    return (
+        f"the training data are divided by rank ({shares[0]['by']}), so some would never be trained on; give every "
+        "rank all of them, whatever RANK and WORLD_SIZE are: heturun.Trainer divides each batch among the pipelines"
+    )
+
+
+def _unequal_steps(ranks: Sequence[Mapping[str, Any]]) -> str | None:
+    first_epochs = {min(rank["steps_per_epoch"] or rank["max_steps"], rank["max_steps"]) for rank in ranks}
+    if len(first_epochs) == 1:
+        return None
+    return (
+        f"the ranks have different training data: an epoch ends after {min(first_epochs)} steps on one and after "
+        f"{max(first_epochs)} on another, but all must make the same steps; {SEED_REMEDY}"
+    )
+
+
+def _samples_of(dataset: Any) -> Iterator[Any]:
+    if isinstance(dataset, IterableDataset):
+        return iter(copy.deepcopy(dataset))  # the loop is reading the stream itself
+    return (dataset[index] for index in range(len(dataset)))
+
+
+def _as_tensor(value: Any) -> Any:
+    """Return the bytes of an array or an image, and any other value as it is."""
+    if hasattr(type(value), "__array_interface__") and (array := np.asarray(value)).dtype.kind in "biuf":
+        return torch.from_numpy(np.frombuffer(array.tobytes(), dtype=np.uint8).copy())
+    return value
+
+
+def _share(by: str, index: int, *, is_certain: bool = True) -> dict[str, Any]:
+    """Describe a part of some data; ranks with different parts have different indices."""
+    return {"by": by, "index": int(index), "is_certain": is_certain}
+
+
+def _share_of_sampler(loader: Any) -> dict[str, Any] | None:
+    batch_sampler = getattr(loader, "batch_sampler", None)
+    for sampler in (getattr(loader, "sampler", None), getattr(batch_sampler, "sampler", None)):
+        if isinstance(sampler, DistributedSampler):
+            return _share(type(sampler).__name__, sampler.rank)
+    return None
+
+
+def _share_of_dataset(dataset: Any) -> dict[str, Any] | None:
+    attributes = getattr(dataset, "__dict__", {})
+    if isinstance(getattr(attributes.get("_distributed"), "rank", None), int):
+        return _share("split_dataset_by_node", dataset._distributed.rank)
+    if isinstance(dataset, Subset):
+        return _share_of_rows("Subset", dataset.indices[:STRIDED_INDICES])
+    if type(dataset).__module__ == "datasets.arrow_dataset" and len(dataset):
+        return _share_of_table(dataset)
+    if isinstance(attributes.get("rank"), int):  # it may only seed a shuffle
+        return _share(f"{type(dataset).__name__}.rank", dataset.rank, is_certain=False)
+    return None
+
+
+def _share_of_table(dataset: Any) -> dict[str, Any] | None:
+    """Describe a `datasets.Dataset`. A shard is every n-th row, or a slice of its table or of its shuffled indices."""
+    by = "shard or split_dataset_by_node"
+    table = dataset.data
+    if getattr(dataset, "_indices", None) is not None:
+        table = dataset._indices
+        if strided := _share_of_rows(by, table.column(0)[:STRIDED_INDICES].to_pylist()):
+            return strided
+    slices = [arguments for name, arguments, _ in getattr(table, "replays", ()) if name == "slice"]
+    first_row = slices[-1][0] if slices else table.column(0).chunk(0).offset
+    return _share(by, first_row)
+
+
+def _share_of_rows(by: str, rows: Sequence[int]) -> dict[str, Any] | None:
+    strides = {int(later - earlier) for earlier, later in pairwise(rows)}
+    if len(strides) != 1 or len(rows) < 5:  # fewer may have one stride by chance
+        return None
+    return _share(by, rows[0], is_certain=False)

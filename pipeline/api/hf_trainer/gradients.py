@@ -1,0 +1,82 @@
+"""What callbacks and subclasses find in `parameter.grad` around an update.
+
+Under the stock class, gradients are there from a batch's backward pass until `on_optimizer_step` has returned. A
+pipeline makes the whole update at once. So in that span a parameter is either given its gradient again, or reading it
+is an error: None would pass for a weight that the loss does not use.
+"""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from types import FrameType
+from typing import Any
+
+from torch import Tensor, nn
+
+from pipeline.errors import UserError
+
+Gradients = Sequence[tuple[nn.Parameter, Tensor | None]]
+
+WITHIN_UPDATE = "but the pipeline makes the whole update at once; with one stage, on_optimizer_step can read them"
+IN_STAGES = (
+    "but each rank has only those of its stage; use one stage, the logged grad_norm, or "
+    "optimizer.register_step_pre_hook for a stage's own"
+)
+NOT_AVERAGED = (
+    "which --local-sgd does not average; use all-reduce, or optimizer.register_step_pre_hook for a pipeline's own"
+)
+_HOUSEKEEPING = ("zero_grad", "_apply")  # torch's methods that only clear or move a gradient
+
+
+def attach(gradients: Gradients) -> None:
+    """Give parameters these gradients."""
+    for parameter, gradient in gradients:
+        parameter.grad = gradient
+
+
+@contextmanager
+def refusing_reads(model: nn.Module, reader: str, why: str) -> Iterator[None]:
+    """Raise `UserError` if the body reads the missing gradient of one of the model's trained parameters.
+
+    Args:
+        reader: what the error calls the body, unless it is a callback.
+        why: the end of the message.
+    """
+    descriptor: Any = Tensor.grad
+    refusals: list[UserError] = []
+
+    def read(parameter: nn.Parameter) -> Any:
+        gradient = descriptor.__get__(parameter)
+        caller = sys._getframe(1)
+        if gradient is not None or not parameter.requires_grad or _is_housekeeping(caller):
+            return gradient
+        if any(parameter is trained for trained in model.parameters()):
+            refusals.append(UserError(f"{_running_callback(caller) or reader} reads the gradients, {why}"))
+            raise refusals[-1]
+        return None
+
+    # Not a TorchFunctionMode, which would be in the way of all that a callback computes.
+    parameter_class: Any = nn.Parameter
+    parameter_class.grad = property(read, descriptor.__set__, descriptor.__delete__)
+    try:
+        yield
+    finally:
+        del parameter_class.grad
+    if refusals:  # the body has caught it
+        raise refusals[0]
+
+
+def _is_housekeeping(caller: FrameType) -> bool:
+    is_ours = str(caller.f_globals.get("__name__")).startswith("pipeline.")
+    return is_ours or caller.f_code.co_name in _HOUSEKEEPING
+
+
+def _running_callback(caller: FrameType) -> str | None:
+    """Return the class and the event of the callback that transformers' handler is calling."""
+    for frame, _ in traceback.walk_stack(caller):
+        if frame.f_code.co_name == "call_event" and "callback" in frame.f_locals:
+            return f"{type(frame.f_locals['callback']).__name__}.{frame.f_locals.get('event')}"
+    return None

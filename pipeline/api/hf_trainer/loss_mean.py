@@ -1,0 +1,415 @@
+"""Find out what a Trainer's loss is a mean of, which decides how the parts of a batch are weighted.
+
+The loss of a few samples is compared with the weighted losses of two parts of them, once for each candidate. The
+comparison is set up so that a wrong candidate shows:
+
+- the trained weights are perturbed copies, since a term such as the divergence from a reference model starts at zero;
+- the parts are the samples with the fewest and with the most labels;
+- it computes in float32 without TF32 where the model allows that, and else tolerates the coarser rounding.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from enum import Enum
+from functools import partial
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_map_only
+from typing_extensions import override
+
+from pipeline.api.hf_trainer.batches import Division, GlobalBatch, microbatch
+from pipeline.api.hf_trainer.loss import TrainerLoss
+from pipeline.core.log import get_logger
+from pipeline.datasets.counting import Count, LabelCount, checked_count, choose_count
+from pipeline.errors import UserError
+from pipeline.models.global_rng import seeded
+from pipeline.models.probe import Probe
+from pipeline.models.replay.batch import loss_and_metrics
+from pipeline.models.replay.run import run_trial
+from pipeline.models.replay.trial import Conditions, Trial
+from pipeline.models.tensor_access import function_name, tensors_in
+
+logger = get_logger(__name__)
+
+COMPARED_SAMPLES = 6
+SEARCHED_SAMPLES = 64  # among which those are chosen
+PERTURBATION = 0.3  # of a weight's scale
+NOISE_PERIOD = 262_139  # elements after which the perturbation repeats; a prime, so that no two rows get the same
+
+# Differences, as fractions of the loss.
+EXACT = 1e-6
+FLOAT32_TOLERANCE = 1e-5
+HALF_ACTIVATION_TOLERANCE = 2e-3  # their rounding errors average out
+HALF_LOSS_TOLERANCE = 1e-2
+MAX_TOLERANCE = 5e-2
+ROUNDING_FACTOR = 5  # times the measured effect of rounding is tolerated too
+TIE_FACTOR = 3  # a candidate within this factor of the closest may differ from it by rounding alone
+
+_HALF_TYPES = (torch.float16, torch.bfloat16)
+_INDEXING = ("gather", "scatter", "scatter_", "one_hot", "embedding", "index_select", "take_along_dim", "__getitem__")
+
+
+class Mean(Enum):
+    """What a loss is; each value completes "the loss is"."""
+
+    LABELS = "a mean over the labels"
+    SAMPLES = "a mean over the samples"
+    CLASS_WEIGHTS = "a mean over the labels' class weights"
+    COUNTED = "a mean over what loss_is_mean_over counts"
+    UNTESTED = "taken for a mean over the labels, which could not be tested"
+    EVEN_BATCHES = "a mean only while all samples have equally many labels"
+    ROUTER = "not a mean over its labels or samples, since it has a router's auxiliary loss"
+    NONE = "not a mean over its labels or samples"
+
+
+_STATED = {"labels": Mean.LABELS, "samples": Mean.SAMPLES, "none": Mean.NONE}
+
+
+@dataclass(frozen=True)
+class _Setting:
+    """How the loss is computed for a comparison.
+
+    Attributes:
+        in_float32: whether 16-bit weights are converted.
+        is_late: whether the loss is told that training is at its last step.
+        padding: the ignored label, if the batch was padded with it for the comparison.
+    """
+
+    perturbation: float = PERTURBATION
+    in_float32: bool = False
+    is_late: bool = False
+    padding: int | None = None
+    seed: int = 0
+
+
+class MeanTest:
+    """Tests a loss on one batch, while the model is still whole.
+
+    Args:
+        count_items: a batch -> Trainer's `num_items_in_batch`.
+
+    Attributes:
+        labels: counts the labels of a batch, after `run`; None if it has none to count.
+    """
+
+    def __init__(
+        self, model: nn.Module, loss: TrainerLoss, count_items: Callable[[Any], Any], device: torch.device
+    ) -> None:
+        self.labels: Count | None = None
+        self._model = model
+        self._loss = loss
+        self._count_items = count_items
+        self._conditions = Conditions(device)
+        self._watch = _Watch()
+        self._has_router_loss = loss.adds_router_loss
+
+    def count_of(self, mean: Mean) -> Count | None:
+        """Return what weights the parts of a batch; None for their samples."""
+        if mean is Mean.SAMPLES:
+            return None
+        if mean is Mean.COUNTED:
+            return partial(checked_count, self._loss.stated_mean)
+        if mean in (Mean.CLASS_WEIGHTS, Mean.NONE) and self._watch.class_weights is not None and self.labels:
+            return self._sum_class_weights
+        return self.labels
+
+    def run(self, batch: GlobalBatch) -> Mean:
+        """Return what the loss is, or what the user has stated.
+
+        Raises:
+            UserError: that statement is not valid.
+        """
+        stated = self._stated()
+        if not batch.is_divisible:
+            return Mean.NONE
+        if not self._loss.has_labels:
+            return Mean.SAMPLES
+        example = batch.part(range(min(batch.size, COMPARED_SAMPLES)))
+        self.labels = choose_count(self._model, example, loss=None, count=None, conditions=self._conditions)
+        if stated is Mean.LABELS and self.labels is None:
+            raise UserError(
+                f"loss_is_mean_over is 'labels', but a batch of {', '.join(example)} has no class numbers to count; "
+                "give 'samples', or a function from a batch to what its loss is a mean of"
+            )
+        if stated is not None:
+            return stated
+        with _without_tf32():
+            return self._test(batch.subset(self._unequal_rows(batch)))
+
+    def _stated(self) -> Mean | None:
+        stated = self._loss.stated_mean
+        if stated is None:
+            return None
+        if callable(stated):
+            return Mean.COUNTED
+        if not isinstance(stated, str) or stated not in _STATED:
+            raise UserError(
+                f"loss_is_mean_over is {stated!r:.60}; give 'labels', 'samples', 'none', or a function from a batch "
+                "to what its loss is a mean of"
+            )
+        return _STATED[stated]
+
+    def _unequal_rows(self, batch: GlobalBatch) -> list[int]:
+        """Return a few rows: the first third has the fewest labels or the lowest classes, and the rest the most."""
+        rows = list(range(min(batch.size, SEARCHED_SAMPLES)))
+        if isinstance(self.labels, LabelCount):
+            samples = [batch.part([row]) for row in rows]
+            counts = [self.labels(sample) for sample in samples]
+            classes = [int(sample[self.labels.key].sum()) for sample in samples]
+            labelled = [row for row in rows if counts[row]]
+            if len(labelled) > 1:  # a mean over no label is NaN
+                rows = labelled
+            rows.sort(key=lambda row: (counts[row], classes[row]))
+        if len(rows) > COMPARED_SAMPLES:
+            first_third = COMPARED_SAMPLES // 3
+            del rows[first_third : first_third - COMPARED_SAMPLES]
+        return rows
+
+    def _test(self, batch: GlobalBatch) -> Mean:
+        whole_losses = self._whole_losses(batch)
+        if self._has_router_loss:
+            return Mean.ROUTER
+        if not whole_losses or batch.size == 1:
+            return Mean.UNTESTED
+        mean = self._closest(batch, whole_losses)
+        is_sum_over_items = not self._loss.is_custom and self._count_items(batch.inputs) is not None
+        if mean is Mean.LABELS and not is_sum_over_items and Division(self.labels).is_even(batch):
+            return self._test_with_padding(batch, list(whole_losses))
+        return mean
+
+    def _whole_losses(self, batch: GlobalBatch) -> dict[_Setting, float]:
+        """Return the batch's loss in the settings to compare in; none if it cannot be computed."""
+        settings = [_Setting(), _Setting(perturbation=0.0)]
+        if _may_convert_to_float32(self._model):
+            settings.insert(0, _Setting(in_float32=True))
+        for setting in settings:
+            self._watch = _Watch()
+            whole = self._whole_loss(batch, setting)
+            if math.isfinite(whole):
+                break
+        else:
+            return {}
+        whole_losses = {setting: whole}
+
+        # A term may also be added in training mode only, or have a coefficient that grows from zero.
+        if self._loss.is_custom:
+            late = replace(setting, is_late=True)
+            late_loss = self._whole_loss(batch, late)
+            if math.isfinite(late_loss) and late_loss != whole:
+                with_other_seed = self._whole_loss(batch, replace(late, seed=1))
+                if math.isclose(late_loss, with_other_seed, rel_tol=EXACT):
+                    whole_losses[late] = late_loss
+        return whole_losses
+
+    def _test_with_padding(self, batch: GlobalBatch, settings: Sequence[_Setting]) -> Mean:
+        """Tell a mean over labels from one over samples, given samples that all have equally many labels."""
+        labels = self.labels
+        if not isinstance(labels, LabelCount) or batch.inputs[labels.key].dim() < 2:
+            return Mean.LABELS  # one for each sample
+        padded = batch.with_padding(_parts(batch)[0], labels)
+        if padded is None:
+            return Mean.UNTESTED
+        settings = [replace(setting, padding=labels.ignored) for setting in settings]
+        whole_losses = {setting: self._whole_loss(padded, setting) for setting in settings}
+        if not all(map(math.isfinite, whole_losses.values())):
+            return Mean.UNTESTED
+        mean = self._closest(padded, whole_losses)
+        return Mean.EVEN_BATCHES if mean is Mean.NONE else mean
+
+    def _candidates(self) -> list[Mean]:
+        """Return what the loss may be, the most likely first."""
+        if self.labels is None:
+            return [Mean.SAMPLES]
+        if self._watch.class_weights is None:
+            return [Mean.LABELS, Mean.SAMPLES]
+        if self._watch.divides_by_class_weights:
+            return [Mean.CLASS_WEIGHTS, Mean.LABELS, Mean.SAMPLES]
+        return [Mean.LABELS, Mean.SAMPLES, Mean.CLASS_WEIGHTS]
+
+    def _closest(self, batch: GlobalBatch, whole_losses: Mapping[_Setting, float]) -> Mean:
+        errors: dict[Mean, float] = {}
+        for mean in self._candidates():
+            errors[mean] = max(
+                _difference(self._loss_in_parts(batch, mean, setting), whole) for setting, whole in whole_losses.items()
+            )
+            if errors[mean] <= EXACT:
+                break
+        smallest = min(errors.values())
+        tolerance = self._watch.tolerance
+        if tolerance < smallest <= MAX_TOLERANCE:
+            tolerance = max(tolerance, ROUNDING_FACTOR * self._effect_of_rounding(batch, whole_losses))
+        logger.debug("the loss in parts differs by %s; the tolerance is %.1e", errors, tolerance)
+        limit = min(tolerance, TIE_FACTOR * max(smallest, EXACT))
+        return next((mean for mean, error in errors.items() if error <= limit), Mean.NONE)
+
+    def _effect_of_rounding(self, batch: GlobalBatch, whole_losses: Mapping[_Setting, float]) -> float:
+        """Return how far the loss moves when the weights change just enough for every operation to round anew."""
+        setting, whole = next(iter(whole_losses.items()))
+        nudge = self._watch.tolerance / 20
+        differences = []
+        for factor in (1 - nudge, 1 + nudge, 1 + 2 * nudge):
+            nudged = replace(setting, perturbation=setting.perturbation * factor)
+            differences.append(_difference(self._whole_loss(batch, nudged), whole))
+        return max(filter(math.isfinite, differences), default=0.0)
+
+    def _whole_loss(self, batch: GlobalBatch, setting: _Setting) -> float:
+        return self._trial_loss(microbatch(batch.inputs, items=self._count_items(batch.inputs)), setting)
+
+    def _loss_in_parts(self, batch: GlobalBatch, mean: Mean, setting: _Setting) -> float:
+        division = Division(self.count_of(mean))
+        items = self._count_items(batch.inputs)
+        total = 0.0
+        for rows in _parts(batch):
+            inputs = batch.part(rows)
+            try:
+                weight = division.weight(inputs, batch.inputs, len(rows) / batch.size)
+            except IndexError:  # the class weights are those of other labels
+                return math.nan
+            if weight:
+                total += weight * self._trial_loss(microbatch(inputs, weight, items), setting)
+        return total
+
+    def _trial_loss(self, part: Mapping[str, Any], setting: _Setting) -> float:
+        """Return the loss of a micro-batch without dropout, or NaN if that fails."""
+        device = self._conditions.device
+        part = tree_map_only(Tensor, partial(Tensor.to, device=device, copy=True), part)
+        probe = Probe(self._model, device, {"loss": self._loss})
+        probe.in_float32 = setting.in_float32
+        probe.change_trained = partial(_perturb, strength=setting.perturbation)
+        self._watch.padding = setting.padding
+
+        def watched_loss(model: nn.Module, batch: Any) -> Any:
+            with self._watch, model.register_forward_hook(self._note_router_loss):
+                return self._loss(model, batch)
+
+        try:
+            with self._loss.undoing_records(), probe.open(), seeded(setting.seed), ExitStack() as stack:
+                trial = Trial(probe, self._conditions)
+                trial.reset(training=False)
+                trial.reseed(setting.seed)
+                if setting.is_late:
+                    stack.enter_context(self._loss.at_last_step())
+                    self._model.training = True  # but not its layers
+                loss, _ = loss_and_metrics(run_trial(trial, watched_loss, part))
+                return float(loss.detach())
+        except Exception as error:  # the cut reports it if it matters
+            logger.debug("the loss fails in %s: %r", setting, error)
+            return math.nan
+
+    def _note_router_loss(self, model: nn.Module, args: Any, outputs: Any) -> None:
+        """Note a load-balancing loss, whose coefficient may be too small for the comparison to show it."""
+        if not isinstance(outputs, Mapping):
+            return
+        if not any(str(name).endswith("aux_loss") and isinstance(value, Tensor) for name, value in outputs.items()):
+            return
+        for module in model.modules():
+            config = vars(module).get("config")
+            if getattr(config, "router_aux_loss_coef", None) or getattr(config, "aux_loss_coef", None):
+                self._has_router_loss = True
+
+    def _sum_class_weights(self, inputs: Mapping[str, Any]) -> float:
+        assert self._watch.class_weights is not None and isinstance(self.labels, LabelCount)
+        labels = inputs[self.labels.key].cpu()
+        if self.labels.shifted:
+            labels = labels[..., 1:]
+        return float(self._watch.class_weights[labels[labels >= 0].long()].sum())
+
+
+class _Watch(TorchFunctionMode):
+    """Observes how a loss is computed.
+
+    Attributes:
+        tolerance: what the coarsest arithmetic so far calls for.
+        class_weights: those of a cross-entropy.
+        divides_by_class_weights: whether that is a mean, which divides by their sum over the labels.
+        padding: a label that must not be used as an index; on a GPU, that would end the process.
+    """
+
+    tolerance = FLOAT32_TOLERANCE
+    class_weights: Tensor | None = None
+    divides_by_class_weights = False
+    padding: int | None = None
+
+    @override
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        is_cross_entropy = func in (F.cross_entropy, F.nll_loss)
+        if is_cross_entropy and kwargs.get("weight") is not None:
+            self.class_weights = kwargs["weight"].detach().cpu().clone()
+            self.divides_by_class_weights = kwargs.get("reduction", "mean") == "mean"
+        if self.padding is not None and self.padding < 0:
+            name = function_name(func)
+            if name in _INDEXING or (is_cross_entropy and kwargs.get("ignore_index") != self.padding):
+                self._check_indices((args if name in ("one_hot", "embedding") else args[1:], kwargs))
+
+        result = func(*args, **kwargs)
+        if isinstance(result, Tensor) and result.dtype in _HALF_TYPES:
+            is_reduction = not result.dim() and any(tensor.dim() for tensor in tensors_in(args))
+            self.tolerance = max(self.tolerance, HALF_LOSS_TOLERANCE if is_reduction else HALF_ACTIVATION_TOLERANCE)
+        return result
+
+    def _check_indices(self, arguments: Any) -> None:
+        for tensor in tensors_in(arguments):
+            if tensor.dtype is torch.int64 and (tensor == self.padding).any():
+                raise IndexError(f"the loss takes the label {self.padding} for an index")
+
+
+def _parts(batch: GlobalBatch) -> tuple[range, range]:
+    first_third = math.ceil(batch.size / 3)
+    return range(first_third), range(first_third, batch.size)
+
+
+def _difference(value: float, reference: float) -> float:
+    if not math.isfinite(value):
+        return math.inf
+    return abs(value - reference) / (max(abs(value), abs(reference)) or 1.0)
+
+
+def _may_convert_to_float32(model: nn.Module) -> bool:
+    """Whether the model has 16-bit weights, and none that is quantised or has no values."""
+    parameters = list(model.parameters())
+    are_plain = all(type(parameter) is nn.Parameter and not parameter.is_meta for parameter in parameters)
+    return are_plain and any(parameter.dtype in _HALF_TYPES for parameter in parameters)
+
+
+def _perturb(name: str, weight: Tensor, *, strength: float) -> None:
+    """Add noise that depends on the name alone; a weight of zeros gets that of a usual initialisation."""
+    if not strength or not weight.numel() or not weight.is_floating_point():
+        return
+    fan_in = weight[0].numel() if weight.dim() > 1 else weight.numel()
+    elements = weight.as_strided([weight.numel()], [1])  # in any memory format
+    periods = elements.split(NOISE_PERIOD)  # type: ignore[no-untyped-call]
+    root_mean_square = float(periods[0].float().square().mean().sqrt())
+    scale = max(root_mean_square, fan_in**-0.5)
+    generator = torch.Generator().manual_seed(zlib.crc32(name.encode()))
+    noise = torch.randn(len(periods[0]), generator=generator, device="cpu", dtype=torch.float32)
+    noise = (noise * strength * scale).to(weight.device)
+    for period in periods:
+        period.add_(noise[: len(period)])
+
+
+@contextmanager
+def _without_tf32() -> Iterator[None]:
+    """Compute float32 products in full precision in the body."""
+    backends: Any = torch.backends
+    with ExitStack() as undo:
+        # torch has old and new switches. The old one sets the new ones, and cannot be read if only those were set.
+        for matmul in (backends.cuda.matmul, backends.mkldnn.matmul):
+            undo.callback(setattr, matmul, "fp32_precision", matmul.fp32_precision)
+        with suppress(RuntimeError):
+            undo.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
+        torch.set_float32_matmul_precision("highest")
+
+        # Without cuDNN, convolutions follow the same switch.
+        undo.callback(setattr, backends.cudnn, "enabled", backends.cudnn.enabled)
+        backends.cudnn.enabled = False
+        yield

@@ -1,0 +1,128 @@
+"""The training metrics of TRL's trainers, put together from those of the micro-batches.
+
+TRL's `compute_loss` appends one value per batch to each list in `trainer._metrics`, and its `log` averages the lists.
+Here it runs once per micro-batch, on the last stage of each pipeline. The values are means over different things, so
+each has its rule.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from pipeline.api.own_module import replaced
+from pipeline.datasets.counting import Count
+
+TOKENS = "num_tokens"  # a running total
+RULES = {  # class -> metric -> "min", "max", or what it is a mean over
+    "SFTTrainer": {"entropy": "labels", "mean_token_accuracy": "labels", "aux_loss": "labels"},
+    "DPOTrainer": {
+        "aux_loss": "samples",
+        "entropy": "completion tokens",
+        "logits/chosen": "chosen tokens",
+        "logits/rejected": "rejected tokens",
+        "mean_token_accuracy": "chosen tokens",
+        "rewards/chosen": "samples",
+        "rewards/rejected": "samples",
+        "rewards/accuracies": "samples",
+        "rewards/margins": "samples",
+        "logps/chosen": "samples",
+        "logps/rejected": "samples",
+    },
+    "RewardTrainer": {
+        "min_reward": "min",
+        "mean_reward": "samples",
+        "max_reward": "max",
+        "accuracy": "samples",
+        "margin": "samples",
+    },
+}
+
+Numbers = Mapping[str, float]
+
+
+def trl_class(trainer: Any) -> Any:
+    """Return the class of TRL that a trainer derives from, or None."""
+    bases = type(trainer).__mro__
+    return next((base for base in bases if base.__name__ in RULES and base.__module__.startswith("trl.")), None)
+
+
+class TrlMetrics:
+    """Takes what the `compute_loss` of one of TRL's trainers records, and gives it back for whole batches.
+
+    Attributes:
+        has_unknown: whether a metric without a rule was recorded, as a further subclass may do.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self.has_unknown = False
+        self._trainer = trainer
+        self._rules = RULES[trl_class(trainer).__name__]
+        self._names: dict[str, None] = {}  # in the order of the log; every rank learns them in the start-up's trials
+
+    @contextmanager
+    def taking(self) -> Iterator[dict[str, float]]:
+        """Leave the trainer's records as they are; after the body, the dict has those that it made for training."""
+        records: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+        values: dict[str, float] = {}
+        with replaced(self._trainer, _metrics=records, _total_train_tokens=self._trainer._total_train_tokens):
+            yield values
+        for name, recorded in records["train"].items():
+            if name != TOKENS and name not in self._rules:
+                self.has_unknown = True
+            elif recorded:
+                self._names[name] = None
+                values[name] = float(sum(recorded) / len(recorded))
+
+    def of_batch(self, microbatches: Sequence[tuple[Numbers, Numbers]]) -> Numbers:
+        """Return a batch's metrics, given the `sizes_of` and the metrics of its micro-batches in all pipelines."""
+        metrics = {}
+        for name in self._names:
+            if name == TOKENS:
+                metrics[name] = sum(sizes["tokens"] for sizes, _ in microbatches)
+            else:
+                measured = [(sizes, values[name]) for sizes, values in microbatches if name in values]
+                metrics[name] = _combined(self._rules[name], measured)
+        return metrics
+
+    def record(self, metrics: Numbers) -> None:
+        """Leave in the trainer what its `compute_loss` would have for a batch with these metrics."""
+        trainer = self._trainer
+        records = trainer._metrics["train"]
+        for name, value in metrics.items():
+            if name == TOKENS:
+                trainer._total_train_tokens += value
+                records[name] = [trainer._total_train_tokens]
+            else:
+                records[name].append(value)
+
+
+def sizes_of(inputs: Mapping[str, Any], samples: int, labels: Count | None) -> dict[str, int]:
+    """Return the numbers of all that a micro-batch's metrics may be means over."""
+    sizes = {"samples": samples, "tokens": 0}
+    if labels is not None:
+        sizes["labels"] = int(labels(inputs))
+    if "attention_mask" in inputs:
+        sizes["tokens"] = int(inputs["attention_mask"].sum())
+    elif "position_ids" in inputs:
+        sizes["tokens"] = inputs["position_ids"].numel()
+    if "completion_mask" in inputs:
+        predicted = inputs["completion_mask"][..., 1:]
+        pairs = len(predicted) // 2
+        sizes["chosen tokens"] = int(predicted[:pairs].sum())
+        sizes["rejected tokens"] = int(predicted[pairs:].sum())
+        sizes["completion tokens"] = sizes["chosen tokens"] + sizes["rejected tokens"]
+    return sizes
+
+
+def _combined(rule: str, measured: Sequence[tuple[Numbers, float]]) -> float:
+    values = [value for _, value in measured]
+    if rule == "min":
+        return min(values, default=0.0)
+    if rule == "max":
+        return max(values, default=0.0)
+    weights = [sizes.get(rule, sizes["samples"]) for sizes, _ in measured]
+    total = sum(weight * value for weight, value in zip(weights, values, strict=True))
+    return total / (sum(weights) or 1)  # TRL, too, logs 0 for a mean over nothing
