@@ -223,14 +223,14 @@ def test_data_divided_by_rank_are_refused_before_the_first_step(outcome):
             refusal, steps = outcomes[name]
             assert steps == 0 and "the training data are divided by rank" in refusal, name
         refusal, steps = outcomes["unequal epochs"]
-        assert steps == 0 and "an epoch ends after 1 steps on one" in refusal
+        assert steps == 0 and "an epoch ends with step 1 on one" in refusal
 
 
 @in_jobs("divided")
 def test_data_that_may_be_divided_by_rank_train_with_a_warning(outcome):
     assert seen(outcome.folder, 0)["list"] == (None, 3)
     (warning,) = outcome.warnings
-    assert "the ranks have different training samples" in warning and "do not divide them by rank" in warning
+    assert "the ranks have no training sample in common" in warning and "do not divide them by RANK" in warning
 
 
 @in_jobs("gradients")
@@ -249,6 +249,16 @@ def test_local_sgd_that_averages_after_every_step_equals_the_stock_class(tmp_pat
     launch(tmp_path, ["local_sgd"], "--placement 2x2 --local-sgd --local-steps 1")
     reference = stock("local_sgd")
     assert_same(tmp_path / "out" / "local_sgd", reference, range(4), without=["grad_norm"])
+
+
+@thorough
+def test_under_local_sgd_each_pipeline_keeps_its_data_and_all_get_the_main_ranks_metrics(tmp_path, stock):
+    output = launch(tmp_path, ["unseeded_split"], "--placement 2x2 --local-sgd --local-steps 2")
+    ranks = [seen(tmp_path / "out" / "unseeded_split", rank) for rank in range(4)]
+    assert [rank["metrics"] for rank in ranks] == [ranks[0]["metrics"]] * 4
+    assert ranks[0]["metrics"]["eval_tokens"] == seen(stock("unseeded_split"), 0)["metrics"]["eval_tokens"]
+    assert [len(rank["predictions"]) for rank in ranks] == [8, 8, 4, 4]
+    assert "an epoch may miss or repeat samples" in output and "their own pipeline's first stage" in output
 
 
 @thorough

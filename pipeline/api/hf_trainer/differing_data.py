@@ -15,6 +15,7 @@ import copy
 import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -33,7 +34,7 @@ logger = get_logger(__name__)
 READ_SAMPLES = 10_000
 READ_S = 10.0
 STRIDED_INDICES = 16  # that are looked at to recognise every n-th row
-SEED_REMEDY = "call transformers.set_seed before the data are made, split or shuffled, and do not divide them by rank"
+SEED_REMEDY = "call transformers.set_seed before the data are made, split or shuffled, and do not divide them by RANK"
 
 
 class Verdict(NamedTuple):
@@ -58,11 +59,14 @@ class TrainingData:
         steps_per_epoch = None
         if has_length(loader):
             steps_per_epoch = math.ceil(len(loader) / trainer.args.gradient_accumulation_steps)
+        share = None
+        with suppress(AttributeError, LookupError, TypeError, ValueError):  # it reads other libraries' attributes
+            share = _share_of_sampler(loader) or _share_of_dataset(trainer.train_dataset)
         return {
             "size": len(dataset) if has_length(dataset) else None,  # type: ignore[arg-type]
             "steps_per_epoch": steps_per_epoch,
             "max_steps": trainer.state.max_steps,
-            "share": _share_of_sampler(loader) or _share_of_dataset(trainer.train_dataset),
+            "share": share,
         }
 
     def describe_samples(self) -> dict[str, Any]:
@@ -104,6 +108,8 @@ def judge(ranks: Sequence[Mapping[str, Any]], *, source: int | None, pipelines: 
         return Verdict(is_shared)
     if have_same_samples:
         finding = "make different batches of their training samples"
+    elif are_complete and not have_common_samples:
+        finding = "have no training sample in common"
     elif are_complete:
         finding = "have different training samples"
     else:
@@ -132,7 +138,7 @@ def _unequal_steps(ranks: Sequence[Mapping[str, Any]]) -> str | None:
     if len(first_epochs) == 1:
         return None
     return (
-        f"the ranks have different training data: an epoch ends after {min(first_epochs)} steps on one and after "
+        f"the ranks have different training data: an epoch ends with step {min(first_epochs)} on one and with step "
         f"{max(first_epochs)} on another, but all must make the same steps; {SEED_REMEDY}"
     )
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
@@ -69,7 +70,8 @@ def digest(value: Any) -> int:
     if isinstance(value, Mapping):  # the order of its keys may be that of a set
         value = {key: value[key] for key in sorted(value, key=str)}
     described = Described(value, Known())
-    return zlib.crc32(json.dumps(described.tree).encode(), checksum(described.tensors))
+    dense = [tensor for tensor in described.tensors if tensor.layout is torch.strided and not tensor.is_nested]
+    return zlib.crc32(json.dumps(described.tree).encode(), checksum(dense))
 
 
 @dataclass(frozen=True)

@@ -31,7 +31,7 @@ from pipeline.api.hf_trainer.loss import TrainerLoss
 from pipeline.core.log import get_logger
 from pipeline.datasets.counting import Count, LabelCount, checked_count, choose_count
 from pipeline.errors import UserError
-from pipeline.models.global_rng import seeded
+from pipeline.models.global_rng import kept_generators, seeded
 from pipeline.models.probe import Probe
 from pipeline.models.replay.batch import loss_and_metrics
 from pipeline.models.replay.run import run_trial
@@ -142,7 +142,7 @@ class MeanTest:
             )
         if stated is not None:
             return stated
-        with _without_tf32():
+        with _without_tf32(), kept_generators(self._conditions.device):  # a collator may draw
             return self._test(batch.subset(self._unequal_rows(batch)))
 
     def _stated(self) -> Mean | None:
@@ -162,7 +162,11 @@ class MeanTest:
         """Return a few rows: the first third has the fewest labels or the lowest classes, and the rest the most."""
         rows = list(range(min(batch.size, SEARCHED_SAMPLES)))
         if isinstance(self.labels, LabelCount):
-            samples = [batch.part([row]) for row in rows]
+            try:
+                samples = [batch.part([row]) for row in rows]
+            except Exception as error:
+                logger.debug("the collator fails on one sample: %r", error)
+                return rows[:COMPARED_SAMPLES]
             counts = [self.labels(sample) for sample in samples]
             classes = [int(sample[self.labels.key].sum()) for sample in samples]
             labelled = [row for row in rows if counts[row]]
@@ -182,8 +186,12 @@ class MeanTest:
             return Mean.UNTESTED
         mean = self._closest(batch, whole_losses)
         is_sum_over_items = not self._loss.is_custom and self._count_items(batch.inputs) is not None
-        if mean is Mean.LABELS and not is_sum_over_items and Division(self.labels).is_even(batch):
-            return self._test_with_padding(batch, list(whole_losses))
+        if mean is Mean.LABELS and not is_sum_over_items:
+            rows = _parts(batch)[0]
+            by_samples = len(rows) / batch.size
+            by_labels = Division(self.labels).weight(batch.part(rows), batch.inputs, by_samples)
+            if math.isclose(by_labels, by_samples):
+                return self._test_with_padding(batch, list(whole_losses))
         return mean
 
     def _whole_losses(self, batch: GlobalBatch) -> dict[_Setting, float]:
@@ -269,10 +277,11 @@ class MeanTest:
         items = self._count_items(batch.inputs)
         total = 0.0
         for rows in _parts(batch):
-            inputs = batch.part(rows)
             try:
+                inputs = batch.part(rows)
                 weight = division.weight(inputs, batch.inputs, len(rows) / batch.size)
-            except IndexError:  # the class weights are those of other labels
+            except (RuntimeError, ValueError, IndexError) as error:
+                logger.debug("a part of a batch cannot be collated or counted: %r", error)
                 return math.nan
             if weight:
                 total += weight * self._trial_loss(microbatch(inputs, weight, items), setting)
