@@ -35,6 +35,7 @@ def pytest_collection() -> Iterator[None]:
     finally:
         sys.dont_write_bytecode = dont_write_bytecode
         gc.freeze()  # later collections skip everything that was imported
+        gc.set_threshold(20_000)  # at the default of 700, lazy imports and parsing spend much of their time collecting
         gc.enable()
 
 

@@ -24,6 +24,7 @@ from torch.utils.checkpoint import checkpoint
 
 import heturun
 from pipeline.errors import UserError
+from tests.helpers.tiny_task import without_plots
 
 STEPS = 4
 X, Y = torch.randn(8, 6, generator=torch.Generator().manual_seed(1)), torch.arange(8) % 3
@@ -672,4 +673,5 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    with without_plots():
+        main()

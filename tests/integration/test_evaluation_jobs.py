@@ -33,7 +33,6 @@ def exported(folder):
     return model
 
 
-@thorough
 def test_an_own_loop_evaluates_predicts_and_saves_inside_a_pass(tmp_path):
     ranks = results(tmp_path, "own_loop")
     model, first = exported(tmp_path), make_model()

@@ -119,7 +119,6 @@ def test_restarted_pipeline_finds_the_new_coordinator(tmp_path: Path) -> None:
         assert check_state_transfers(job) and "another job" not in job.text()
 
 
-@thorough
 def test_all_reduce_job_restarts_from_its_checkpoint_and_reaches_the_same_weights(tmp_path: Path) -> None:
     def run(name: str, *, kill: bool) -> dict[str, torch.Tensor]:
         folder = tmp_path / name

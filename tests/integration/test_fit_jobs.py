@@ -114,7 +114,6 @@ def test_a_usage_error_is_one_line_for_the_job(variables, expected):
     assert printed.count(expected) == 1 and "Traceback" not in printed
 
 
-@thorough
 def test_dry_run_profile_simulate_and_plan_train_nothing():
     own_flags = {"FIT_KEYWORDS": '{"argv": []}', "HETURUN_ARGS": "--placement 2x1"}
     assert "activations" in heturun("-w", "2", "--dry-run", *SCRIPT, **own_flags)
@@ -125,7 +124,6 @@ def test_dry_run_profile_simulate_and_plan_train_nothing():
     assert not ranks()
 
 
-@thorough
 def test_compare_runs_each_variant():
     variants = ("--run", "allreduce", "--run", "preduce", "--hetero", "0", "--steps", "6")
     printed = heturun(

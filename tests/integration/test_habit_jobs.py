@@ -39,8 +39,15 @@ def assert_as_in_a_plain_loop(outcomes, microbatches, refused=REFUSED_IN_STAGES)
             )
 
 
-def test_every_habit_in_an_own_loop_on_two_stages(tmp_path):
-    assert_as_in_a_plain_loop(run(tmp_path, "loop", HABITS, "2x1", "--partition", "3,3"), 2)
+@pytest.fixture(scope="module")
+def outcomes_of_own_loops(tmp_path_factory):
+    return run(tmp_path_factory.mktemp("habits"), "loop", HABITS, "2x1", "--partition", "3,3")
+
+
+@pytest.mark.xdist_group("habits")
+@pytest.mark.parametrize("name", HABITS)
+def test_a_habit_in_an_own_loop_on_two_stages(outcomes_of_own_loops, name):
+    assert_as_in_a_plain_loop({name: outcomes_of_own_loops[name]}, 2)
 
 
 @thorough

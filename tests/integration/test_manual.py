@@ -17,7 +17,7 @@ from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.netns import two_hosts
 
-pytestmark = [thorough, pytest.mark.timeout(1800), pytest.mark.forkable(transformers=True)]
+pytestmark = [pytest.mark.timeout(1800), pytest.mark.forkable(transformers=True)]
 
 # What the README leaves to the reader. The model's name is also a valid path, so nothing is downloaded.
 README_PRELUDE = """
@@ -67,6 +67,7 @@ def test_the_readme_script_trains_and_exports(tmp_path):
         (tmp_path / "tuned/model.safetensors").unlink()
 
 
+@thorough
 def test_the_quickstart_and_the_readme_layout_run_after_init(tmp_path):
     (init,) = [each for each in commands("docs/getting-started/installation.md") if each.startswith("heturun")]
     run(init, tmp_path)
@@ -78,6 +79,7 @@ def test_the_quickstart_and_the_readme_layout_run_after_init(tmp_path):
     assert (project / "out/timeline.png").exists() and any((project / "checkpoints/digits").glob("step-*"))
 
 
+@thorough
 @pytest.mark.parametrize("hosts", [1, 2])
 def test_the_tutorial_runs(tmp_path, hosts):
     page = "docs/getting-started/tutorial.md"

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers import algorithms_script
+from tests.helpers.algorithms_script import ONE_PIPELINE, assert_equals_reference
 from tests.helpers.heturun_jobs import LIMIT_S, clean_environment, program
 
 StartPod = Callable[..., subprocess.Popen[str]]
@@ -20,16 +22,17 @@ READY = "open(f'ready{rank}', 'w').close()\n"
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[StartPod]:
-    """A function that starts one of the pods of a job whose workers run `code`."""
+    """A function that starts one of the pods of a job whose workers run `code`: Python source, or a command."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         leader = f"127.0.0.1:{free.getsockname()[1]}"
     started: list[subprocess.Popen[str]] = []
 
-    def start_pod(index: int, code: str, *options: str, ranks: str = "0 1") -> subprocess.Popen[str]:
+    def start_pod(index: int, code: str | list[str], *options: str, ranks: str = "0 1") -> subprocess.Popen[str]:
         command = [sys.executable, "-m", "heturun.launch.pod", "--leader", leader, *options, "--ranks", *ranks.split()]
         env = clean_environment(JOB_COMPLETION_INDEX=str(index), HETURUN_KEY="ab" * 32)
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        started.append(subprocess.Popen([*command, "--", *program(code)], env=env, cwd=tmp_path, text=True, **pipes))
+        worker = program(code) if isinstance(code, str) else code
+        started.append(subprocess.Popen([*command, "--", *worker], env=env, cwd=tmp_path, text=True, **pipes))
         return started[-1]
 
     yield start_pod
@@ -54,6 +57,15 @@ def test_workers_get_the_ranks_of_their_pod(start: StartPod) -> None:
         ["0 4 0 2 127.0.0.1 -", "2 4 1 2 127.0.0.1 -"],
     ]
     assert [pod.returncode for pod in pods] == [0, 0]
+
+
+@pytest.mark.forkable
+def test_a_pipeline_across_two_pods_equals_a_plain_loop(start: StartPod, tmp_path: Path) -> None:
+    script = [sys.executable, algorithms_script.__file__, "default", *ONE_PIPELINE]
+    pods = [start(index, script) for index in (0, 1)]
+    outputs = [pod.communicate(timeout=3 * LIMIT_S)[0] for pod in pods]
+    assert [pod.returncode for pod in pods] == [0, 0], outputs
+    assert_equals_reference(tmp_path, "default")
 
 
 @pytest.mark.parametrize("failing", [0, 1])

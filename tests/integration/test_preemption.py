@@ -40,7 +40,8 @@ def stopped_after(job: Any) -> int:
     return int(updates)
 
 
-@thorough
+@thorough(except_cases=["True"])
+@pytest.mark.forkable
 @pytest.mark.parametrize("resumes", [False, True])
 def test_a_job_whose_every_process_is_signalled_twice_resumes_bit_for_bit(tmp_path: Path, resumes: bool) -> None:
     def run(name: str, **more: Any) -> Any:

@@ -16,10 +16,11 @@ from tests.helpers import finetune_script
 from tests.helpers.qlora_script import adapter, plain_training, pretrained, save_base, with_lora
 from tests.integration.test_fit_jobs import heturun
 
-pytestmark = [pytest.mark.forkable(transformers=True), thorough]
+pytestmark = pytest.mark.forkable(transformers=True)
 SCRIPT = (sys.executable, str(ROOT / "tests/helpers/qlora_script.py"))
 
 
+@thorough
 def test_frozen_weights_are_neither_stored_nor_sent_and_the_result_is_whole(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     save_base(tie_word_embeddings=True)
@@ -39,6 +40,7 @@ def test_frozen_weights_are_neither_stored_nor_sent_and_the_result_is_whole(tmp_
     assert [rank["scales held"] for rank in ranks] == [7] * 4
 
 
+@thorough(except_cases=["-w 4-*"])
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("launcher", "flags", "kills"),

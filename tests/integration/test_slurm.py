@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import thorough
+from tests.helpers import algorithms_script
+from tests.helpers.algorithms_script import ONE_PIPELINE, assert_equals_reference
 from tests.helpers.heturun_jobs import HETURUN, ROOT
 from tests.helpers.slurm import Slurm, private_slurm
 
@@ -56,6 +58,12 @@ def saved_step(directory: Path) -> int:
 
 def probed(output: str) -> list[str]:
     return sorted(line.partition("] ")[2] for line in output.splitlines() if "step=" in line)
+
+
+def test_a_submitted_pipeline_across_two_nodes_equals_a_plain_loop(slurm: Slurm, tmp_path: Path) -> None:
+    job = submit(slurm, tmp_path, sys.executable, algorithms_script.__file__, "default", *ONE_PIPELINE)
+    assert slurm.wait_for_end(job)["JobState"] == "COMPLETED", slurm.log(job)
+    assert_equals_reference(tmp_path, "default")
 
 
 @thorough

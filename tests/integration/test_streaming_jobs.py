@@ -51,7 +51,6 @@ def assert_exported(folder, model):
     torch.testing.assert_close(found, {name: model.state_dict()[name] for name in found}, atol=1e-6, rtol=0)
 
 
-@thorough
 def test_fit_validates_and_exports_the_anchor_of_the_plain_loop(tmp_path):
     printed = launch(tmp_path, 2, f"--placement 1x2 {STREAMING} --eval-steps 11", samples=8 * 21)
     model = plain_training(21, (11,), (4, 4), **AS_STREAMING)

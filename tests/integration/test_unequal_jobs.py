@@ -24,7 +24,6 @@ def launch(workers, flags, *runs, status=0):
     )
 
 
-@thorough
 def test_one_worker_beside_three_trains_as_a_plain_loop_does():
     printed = launch(
         4,

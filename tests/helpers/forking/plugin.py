@@ -28,6 +28,8 @@ PRELOAD = (
     "matplotlib.figure",
     "matplotlib.backends.backend_agg",
     "numba",
+    "pipeline.api.fit",
+    "pipeline.api.loop",
     "pipeline.train.run",
     "pipeline.checkpointing.dcp",
     "pipeline.models.bert",

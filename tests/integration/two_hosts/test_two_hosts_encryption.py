@@ -13,7 +13,7 @@ from tests.helpers.netns import NAMES, find, two_hosts
 from tests.integration.two_hosts.test_two_hosts import Launch
 from tests.integration.two_hosts.test_two_hosts_secrets import PacketCapture, needs_mpi
 
-pytestmark = [thorough, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 PATTERN = b"TOP?" * 8
 LAYOUTS = """from pipeline.placement import rcpu
@@ -51,14 +51,21 @@ def captured_job(launch, launcher, layout, *, options=(), arguments=(), **variab
     return status, lines, heard
 
 
-def test_weights_show_in_a_capture_only_without_encryption(tmp_path):
+@thorough(except_cases=["default"])
+@pytest.mark.parametrize(("options", "shows"), [((), False), (("--no-encryption",), True)], ids=["default", "off"])
+def test_weights_show_in_a_capture_only_without_encryption(tmp_path, options, shows):
     with two_hosts() as net:
         launch = Launch(net, tmp_path)
-        for options, shows in (((), False), (("--no-encryption",), True)):
-            status, lines, heard = captured_job(launch, "ssh", "beside", options=options, arguments=["--local-sgd"])
-            assert status == 0, "\n".join(lines)
-            assert (PATTERN in heard) == shows
+        status, lines, heard = captured_job(launch, "ssh", "beside", options=options, arguments=["--local-sgd"])
+        assert status == 0, "\n".join(lines)
+        assert heard
+        assert (PATTERN in heard) == shows
 
+
+@thorough
+def test_required_encryption_refuses_all_reduce_without_a_tunnel(tmp_path):
+    with two_hosts() as net:
+        launch = Launch(net, tmp_path)
         status, lines, heard = captured_job(launch, "ssh", "beside", arguments=["--require-encryption"])
         assert status == 2 and "since w0, w1 declared no tunnel" in "\n".join(lines), lines
         assert PATTERN not in heard
@@ -102,6 +109,7 @@ def wireguard(net):
             daemon.wait(60)
 
 
+@thorough
 @pytest.mark.skipif(None in (find("wg"), find("wireguard-go")), reason="apt-get install wireguard-go wireguard-tools")
 @pytest.mark.parametrize(
     ("launcher", "layout", "arguments"),

@@ -142,6 +142,7 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 
 @pytest.mark.integration
+@pytest.mark.forkable
 @pytest.mark.parametrize("scenario", TOGETHER)
 @pytest.mark.parametrize(
     "backend", [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ("local", "staged", "mpi", "gloo")]
