@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import socket
 from functools import partial
 from pathlib import Path
@@ -12,8 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from pipeline.checkpointing.pretrained import Source, open_source
-from pipeline.checkpointing.weight_names import pair_names
+from pipeline.checkpointing.pretrained import Source, find_initial_weights, open_source
 from pipeline.cluster.exit_handler import control_channel
 from pipeline.cluster.rank_info import identify
 from pipeline.cluster.rendezvous import share_progress
@@ -22,22 +20,17 @@ from pipeline.core.io.hf_hub import is_hub_model_id
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import UserError, attempt
 from pipeline.models.origins import Origin, StoredTensor, dtype_name
-from pipeline.models.quantised import VALUE, is_packed, quantisation_of, scale_names
+from pipeline.models.quantised import VALUE
 from pipeline.models.replay import cut as replay
-from pipeline.models.replay.adapters import adapters_of
 from pipeline.models.replay.batch import BatchFormat, Loss
-from pipeline.models.replay.meta import Stored
+from pipeline.models.replay.meta import Stored, check_has_values, fill_buffers
 from pipeline.models.replay.trial import CPU, Conditions
 from pipeline.models.replay.units import check_is_module, named_state
 from pipeline.settings import Settings
-from pipeline.stage.state_dict import find_homes
 from pipeline.train.chunked_loss import max_logit_bytes
 from pipeline.train.plan import AMP, microbatch_size
 
 logger = get_logger(__name__, rank_zero_only=True)
-
-_ADDED_BY_PEFT = re.compile(r"^base_model\.(model\.)?|(?<=\.)(base_layer|original_module|token_adapter)\.")
-_SAVED_COPY = re.compile(r"\.modules_to_save\.[^.]+\.")
 
 
 def cut(
@@ -77,10 +70,12 @@ def cut_for_run(
     loss: Loss | None,
     evaluates: bool,
     check: bool,
+    stored: Stored | None = None,
 ) -> replay.CutModel:
     """Return the model as the blocks of this run: one, unless it has several stages or measures them.
 
-    The blocks of a model on the meta device read `settings.init` themselves; the trainer must not load it again.
+    Args:
+        stored: the result of `prepare_for_trials`. The blocks read it themselves; the trainer must not load it again.
 
     Raises:
         UserError: the model cannot be cut.
@@ -100,12 +95,27 @@ def cut_for_run(
         microbatch_size=microbatch_size(settings),
         max_logit_bytes=max_logit_bytes(settings, world.device),
     )
-    stored = None
+    return replay.cut(model, batches, loss=loss, stored=stored, options=options)
+
+
+def prepare_for_trials(model: nn.Module, settings: Settings) -> Stored | None:
+    """Give a model on the meta device its buffers, so that trial forwards run it like any other.
+
+    Returns:
+        The readers of its weights; None for a model that has weights.
+
+    Raises:
+        UserError: `settings.init` does not provide what the model lacks.
+    """
     if is_on_meta(model) and (settings.dry_run or settings.measure) and not _is_at_hand(settings.init):
         stored = _without_weights(model)
     elif is_on_meta(model) and settings.init is not None:
-        stored = stored_weights(model, settings.init)
-    return replay.cut(model, batches, loss=loss, stored=stored, options=options)
+        stored = stored_weights(model, settings.init, partial=settings.init_partial)
+    else:
+        check_has_values(model)
+        return None
+    fill_buffers(model, stored)
+    return stored
 
 
 def trial_conditions(settings: Settings, world: World) -> Conditions:
@@ -141,76 +151,8 @@ def _without_weights(model: nn.Module) -> Stored:
     }
 
 
-def stored_weights(model: nn.Module, init: str | Path) -> Stored:
-    """Return a reader for each of the model's tensors that `init` has under any of its names.
-
-    What the model has no tensor of the stored shape for, such as extra state, is put into it at once.
-
-    Raises:
-        UserError: `init` cannot be read, has none of them, or has one with another shape.
-    """
-    source = open_source(init)
-    homes = {name: home for name, home in find_homes([("", model)]).items() if home.is_persistent}
-    paired = _paired_names(model, list(dict(named_state(model)) | homes), source)
-    for name, home in sorted(homes.items(), key=lambda item: item[1].is_extra):
-        fits = name not in paired or (home.buffer is not None and home.buffer.shape == source.shapes[paired[name]])
-        if not fits and home.takes_any_shape:
-            home.write(source.read(paired[name]), torch.device("cpu"))
-    state, used = dict(named_state(model)), set(paired.values())
-    paired = {name: theirs for name, theirs in paired.items() if name in state}
-    if not paired:
-        raise UserError(
-            f"init={str(init)!r} has none of the model's tensors: it has names like {next(iter(source.shapes))}, the "
-            f"model like {next(iter(state), 'none')}; name the weights that were saved from such a model"
-        )
-    origins = {name: _origin(model, name, state[name], source, theirs) for name, theirs in paired.items()}
-    of_tensor = {id(state[name]): origin for name, origin in reversed(origins.items())}
-    for name, tensor in state.items():  # peft's trained copy of a module starts as the original, which may be tied
-        original = state.get(_SAVED_COPY.sub(".original_module.", name))
-        if id(original) in of_tensor:
-            of_tensor.setdefault(id(tensor), of_tensor[id(original)])
-    used.update(name for origin in origins.values() for name in origin.names.values())
-    adapters = {id(each) for adapter in adapters_of(model) for each in adapter.parameters.values()}
-    kept = [name for name, tensor in state.items() if id(tensor) not in of_tensor and id(tensor) not in adapters]
-    unused = sorted(source.shapes.keys() - used)
-    notes = [f"; {what}: {_some(names)}" for what, names in (("not in it", kept), ("not used", unused)) if names]
-    logger.info(f"initial weights from {source.where}: {len(of_tensor)} tensors{''.join(notes)}")
-    return {
-        name: StoredTensor(of_tensor[id(each)], source.read) for name, each in state.items() if id(each) in of_tensor
-    }
-
-
-def _origin(model: nn.Module, name: str, tensor: torch.Tensor, source: Source, theirs: str) -> Origin:
-    """Return how a tensor of the model is made from the source's `theirs`; raises `UserError` if it cannot be."""
-    path, _, key = name.rpartition(".")
-    module, scales = model.get_submodule(path), scale_names(theirs, source.shapes)
-    quantisation, shape, dtype = None, tensor.shape, tensor.dtype
-    if scales and not is_packed(module, key):
-        raise UserError(
-            f"init={source.where!r}: {theirs} is quantised there, but not in the model; call heturun.quantize on the "
-            "model, with the config of those weights"
-        )
-    if is_packed(module, key) and not scales:
-        quantisation, shape, dtype = quantisation_of(module)
-    if shape != source.shapes[theirs]:
-        raise UserError(
-            f"init={source.where!r}: {name} has shape {tuple(source.shapes[theirs])} there, {tuple(shape)} in the "
-            "model; build the model with the config of those weights"
-        )
-    return Origin(source.address, {VALUE: theirs, **scales}, dtype_name(dtype), quantisation)
-
-
-def _paired_names(model: nn.Module, names: list[str], source: Source) -> dict[str, str]:
-    """Pair names as they are, else without what peft adds, else also without transformers' base model prefix."""
-    plain = [_ADDED_BY_PEFT.sub("", name) for name in names]
-    prefix = f"{getattr(model, 'base_model_prefix', '')}."
-    best: dict[str, str] = {}
-    for spelling in (names, plain, [name.removeprefix(prefix) for name in plain]):
-        pairs = pair_names(spelling, source.shapes)
-        found = {name: pairs[spelt] for name, spelt in zip(names, spelling, strict=True) if spelt in pairs}
-        best = max(best, found, key=len)
-    return best
-
-
-def _some(names: list[str]) -> str:
-    return names[0] + (f" and {len(names) - 1} more" if len(names) > 1 else "")
+def stored_weights(model: nn.Module, init: str | Path, *, partial: bool = False) -> Stored:
+    """Return a reader for each of the model's tensors that `init` has, and log them; see `find_initial_weights`."""
+    stored, line = find_initial_weights(model, open_source(init), partial=partial)
+    logger.info(line)
+    return stored

@@ -213,10 +213,6 @@ def check_start(model: nn.Module | LayeredModel, settings: Settings, world: Worl
             "after fit on several ranks, each holds only its stage of this model; export the result, and build the "
             "model again from that, or give it as init="
         )
-    if settings.init_partial and is_on_meta(model):
-        raise UserError(
-            "--init-partial with a model on the meta device: no weight has a value of its own; leave it out"
-        )
     if settings.export is not None and world.rank == 0 and not settings.dry_run:
         check_outputs_writable([Output("export", Path(settings.export).absolute().parent, "folder")])
 
@@ -232,7 +228,7 @@ def _run(
 ) -> Result:
     hooks, was_frozen = _FitHooks(model, task, world), gc.get_freeze_count() > 0
     try:
-        train(replace(settings, init=None) if reads_init else settings, task, world, hooks=hooks)
+        train(replace(settings, init=None, init_partial=False) if reads_init else settings, task, world, hooks=hooks)
     except BaseException:
         hooks.keep_progress()
         raise

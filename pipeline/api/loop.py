@@ -17,7 +17,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from pipeline.api.cut import is_on_meta, stored_weights, trial_conditions
+from pipeline.api.cut import is_on_meta, prepare_for_trials, stored_weights, trial_conditions
 from pipeline.api.evaluation import (
     as_batch,
     first_batch,
@@ -40,6 +40,7 @@ from pipeline.api.model_files import ModelFiles, checked_processing_class, load_
 from pipeline.api.options import Options, resolve_options
 from pipeline.api.result import Result
 from pipeline.api.sampling import share_pass, stored_order, with_sampler
+from pipeline.checkpointing.pretrained import fill_module
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
@@ -54,6 +55,7 @@ from pipeline.errors import UserError
 from pipeline.models.global_rng import kept_torch_generators
 from pipeline.models.modes import training_mode
 from pipeline.models.replay.batch import Loss
+from pipeline.models.replay.meta import Stored
 from pipeline.models.replay.rows import Rows
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
@@ -189,6 +191,7 @@ class Pipeline:
         self.metrics: dict[str, float] = {}
         self._checkpoints = LoopCheckpoints(self._optimizer, self.settings)
         self._started: LoopRank | None = None
+        self._stored: Stored | None = None  # the weights of a model on the meta device, until the start
         self._resume: ResumeState | None = None  # loaded before the start
         self._data: dict[str, LoopData] = {}  # the latest for each purpose
         self._pass: _Pass | None = None
@@ -415,8 +418,8 @@ class Pipeline:
         if self._resume is not None:
             copy_weights(self._model, self._checkpoints.weights(self._resume))
         elif self.settings.init is not None:
-            stored = stored_weights(self._model, self.settings.init)
-            copy_weights(self._model, {name: each.value() for name, each in stored.items()})
+            stored = stored_weights(self._model, self.settings.init, partial=self.settings.init_partial)
+            fill_module(self._model, stored)
 
     def forward(
         self,
@@ -605,7 +608,12 @@ class Pipeline:
             )
         return output_split(data, source, given.label_names) if action == "predict" else data.split(source)
 
+    def _prepare_for_trials(self) -> None:
+        if self._stored is None:
+            self._stored = prepare_for_trials(self._model, self.settings)
+
     def _prepare(self, data: Any, collate: Collate | None) -> UserData:
+        self._prepare_for_trials()
         return prepare_data(
             self._model,
             data,
@@ -621,6 +629,7 @@ class Pipeline:
 
     def _start_on_batch(self, batch: Any) -> None:
         parts, sizes = zip(*split_batch(batch, self.settings.num_microbatches, min_samples=2), strict=True)
+        self._prepare_for_trials()
         prepared = prepare_own_batches(
             self._model, parts, loss=self._loss, count=self._count, example=self._example, conditions=self._conditions
         )
@@ -629,6 +638,7 @@ class Pipeline:
     def _start_for_prediction(self, batch: Any) -> bool:
         """Start on `example`, or else without a loss, if this first batch has no labels; return whether that is so."""
         batch = as_batch(batch, None)
+        self._prepare_for_trials()
         stand_in = loss_without_labels(self._model, self._loss, batch, self._conditions)
         if stand_in is None:
             return False
@@ -647,17 +657,20 @@ class Pipeline:
 
     def _start(self, prepared: UserData) -> None:
         settings, model = self._resumed_settings(), self._model
+        self._prepare_for_trials()
         self._started = LoopRank(
             model,
             self._optimizer,
             prepared,
             loss=self._loss,
+            stored=self._stored,
             check=self._check,
             evaluation=self._evaluation,
             files=self._files,
             settings=settings,
             world=self._world,
         )
+        self._stored = None
         self._load_state()
         if self._world.size > 1 or settings.trace:
             atexit.register(self._close_at_exit)

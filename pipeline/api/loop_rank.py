@@ -14,7 +14,7 @@ from pathlib import Path
 from torch import nn
 from typing_extensions import override
 
-from pipeline.api.cut import cut_for_run, is_on_meta
+from pipeline.api.cut import cut_for_run
 from pipeline.api.final_weights import collect_weights, stage_weights
 from pipeline.api.generation import Call, Generation
 from pipeline.api.initial_weights import share_initial_weights
@@ -28,6 +28,7 @@ from pipeline.errors import PeerLost, UserError, attempt
 from pipeline.models.modes import all_modules
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.criterion import WeightedMean
+from pipeline.models.replay.meta import Stored
 from pipeline.models.replay.released import release
 from pipeline.models.shared import with_all_ties
 from pipeline.replicas.collectives import Collectives
@@ -70,20 +71,25 @@ class LoopRank:
         data: UserData,
         *,
         loss: Loss | None,
+        stored: Stored | None,
         check: bool,
         evaluation: Evaluation,
         files: ModelFiles,
         settings: Settings,
         world: World,
     ) -> None:
-        self.data, self._model, self._world, self._on_meta = data, model, world, is_on_meta(model)
+        self.data = data
+        self._model = model
+        self._world = world
+        self._on_meta = stored is not None
         self._cleanup, self._init = ExitStack(), settings.init
         redirect_dispatch_hooks(model, world.device, self._cleanup)
         self._optimizer, self._files = optimizer, files
         self._cut = partial(cut_for_run, model, data.batches, settings, world, loss=loss, evaluates=True, check=check)
-        self.cut = self._cut()
+        self.cut = self._cut(stored=stored)
         self._cleanup.enter_context(self.cut.recipe.cleanup)
-        settings = replace(settings, init=None if self._on_meta else settings.init)
+        if self._on_meta:  # its blocks read the weights themselves
+            settings = replace(settings, init=None, init_partial=False)
         criterion = WeightedMean(self.cut.recipe.plan.metrics)
         task = Task(model=self.cut, criterion=criterion, train=placeholder_split(), val=None, optimizer=optimizer)
         task = replace(task, evaluation=evaluation, model_files=files.as_tensors, own_batch_size=data.own_batch_size)

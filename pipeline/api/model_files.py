@@ -9,8 +9,8 @@ import copy
 import json
 import tempfile
 import warnings
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +19,8 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.api.export import WEIGHTS_FILE, one_line, save_processing_class, tolerate_bad_configs
-from pipeline.api.final_weights import copy_weights
-from pipeline.checkpointing.pretrained import Source, open_source
-from pipeline.checkpointing.weight_names import pair_names
+from pipeline.checkpointing.pretrained import open_source
+from pipeline.checkpointing.weight_matching import ModelState, match
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.module_copies import with_tensors
@@ -141,34 +140,24 @@ def load_exported(model: nn.Module, path: Path) -> None:
     Raises:
         UserError: the export lacks a trained weight, or has another shape for one. Nothing is changed then.
     """
-    state, readers = dict(named_state(model)), dict[int, tuple[Source, str]]()
+    state = dict(named_state(model))
+    readers: dict[int, Callable[[], Tensor]] = {}
     if _is_peft(model) and path.is_dir():
-        sources = [(open_source(path / file), names) for file, names in layout_of(model).items()]
+        for file, names in layout_of(model).items():
+            source = open_source(path / file)
+            for key, name in names.items():
+                if source.shapes.get(key) == state[name].shape:
+                    readers[id(state[name])] = partial(source.read, key)
     else:
-        source = open_source(path / WEIGHTS_FILE if (path / WEIGHTS_FILE).is_file() else path)
-        sources = [(source, {theirs: ours for ours, theirs in pair_names(state, source.shapes).items()})]
-    for source, names in sources:
-        fitting = (key for key in names if source.shapes.get(key) == state[names[key]].shape)
-        readers |= {id(state[names[key]]): (source, key) for key in fitting}
-    missing = [name for name, each in state.items() if each.requires_grad and id(each) not in readers]
-    if missing and (converted := _converted_weights(model, path)) is not None:
-        return copy_weights(model, converted)
-    if missing:
-        raise UserError(
-            f"{path} has no {missing[0]} of shape {tuple(state[missing[0]].shape)}; give an export of this model"
-        )
+        is_bare = (path / WEIGHTS_FILE).is_file() and not (path / "config.json").is_file()
+        source = open_source(path / WEIGHTS_FILE if is_bare else path)
+        for name, stored in match(ModelState.of(model), source).found.items():
+            is_resized = name in state and source.shapes.get(stored.name, state[name].shape) != state[name].shape
+            if name in state and not is_resized and stored.origin.quantisation is None:
+                readers[id(state[name])] = stored.value
+    for name, tensor in state.items():
+        if tensor.requires_grad and id(tensor) not in readers:
+            raise UserError(f"{path} has no {name} of shape {tuple(tensor.shape)}; give an export of this model")
     for tensor in state.values():
-        if (found := readers.pop(id(tensor), None)) is not None and not tensor.is_meta:
-            tensor.detach().copy_(found[0].read(found[1]))
-    return None
-
-
-def _converted_weights(model: Any, path: Path) -> Mapping[str, Tensor] | None:
-    """Return the weights of a model that transformers stores under other names or shapes; None if that fails."""
-    if hasattr(model, "base_model_prefix") and not _is_peft(model):
-        with suppress(OSError, ValueError, RuntimeError):
-            whole, info = type(model).from_pretrained(
-                path, config=copy.deepcopy(model.config), output_loading_info=True
-            )
-            return None if info["missing_keys"] else whole.state_dict()
-    return None
+        if (read := readers.pop(id(tensor), None)) is not None and not tensor.is_meta:
+            tensor.detach().copy_(read())

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import nn
 
-from pipeline.api.cut import cut_for_run, trial_conditions
+from pipeline.api.cut import cut_for_run, prepare_for_trials, trial_conditions
 from pipeline.api.evaluation import named_sets, output_split, validation_split
 from pipeline.cluster.world import World
 from pipeline.datasets.base import Split
@@ -65,6 +65,7 @@ def make_task(
             raise UserError(f"{given} was given with a model that is cut already; give it to heturun.cut")
         loss = None if model.recipe.loss is default_loss else model.recipe.loss
     module = model.recipe.template if isinstance(model, CutModel) else model
+    stored = None if isinstance(model, CutModel) else prepare_for_trials(model, settings)
     prepared = prepare_data(
         module,
         data,
@@ -85,7 +86,9 @@ def make_task(
         recipe.conditions = replace(trial_conditions(settings, world), keeps=recipe.conditions.keeps)
     else:
         evaluates = test is not None or (val is not None and (settings.validate_every > 0 or settings.evaluate))
-        blocks = cut_for_run(model, prepared.batches, settings, world, loss=loss, evaluates=evaluates, check=check)
+        blocks = cut_for_run(
+            model, prepared.batches, settings, world, loss=loss, evaluates=evaluates, check=check, stored=stored
+        )
     criterion = WeightedMean(blocks.recipe.plan.metrics, uneven=prepared.uneven)
     task = Task(model=blocks, criterion=criterion, train=prepared.split(prepared.train), val=None)
     task = replace(task, needs_single_samples=prepared.needs_single_samples, has_count=prepared.count is not None)

@@ -4,44 +4,43 @@
     FOLDER/        as save_pretrained writes it (config.json and one or several weight files), or a --checkpoint folder
     OWNER/MODEL    a save_pretrained folder on Hugging Face's hub
 
-Names are those of the unsplit model, so every stage picks its own, whatever the partition. A file may hold a tied
-parameter under any of its names, or under several.
+`weight_matching.py` finds a reader for each tensor of any model. Where the model has memory, the values are copied
+into it. A model on the meta device keeps the readers, and its blocks use them when they are built.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from pipeline.checkpointing.weight_conversion import transformers_model_in
 from pipeline.checkpointing.weight_files import Source as Source
 from pipeline.checkpointing.weight_files import checkpoint_at, open_files
-from pipeline.checkpointing.weight_names import pair_names
+from pipeline.checkpointing.weight_matching import Match, ModelState, match
+from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel
-from pipeline.models.origins import Loaded, Origin, checksum, dtype_name
-from pipeline.models.quantised import VALUE
+from pipeline.models.origins import Loaded, StoredTensor, finish_loading
+from pipeline.models.quantised import VALUE, quantised_layers
+from pipeline.models.replay.adapters import DerivedValues, adapters_of
+from pipeline.models.replay.blocks import instance_of
+from pipeline.models.replay.meta import Stored
+from pipeline.models.replay.units import named_state
+from pipeline.models.tensor_subclasses import is_wrapper
+from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.stage import Stage
-from pipeline.stage.state_dict import EXTRA_STATE, find_homes
+from pipeline.stage.state_dict import Modules, find_homes
 from pipeline.stage.weights import parameter_refs
 
-DERIVED = (".position_ids", ".token_type_ids")  # buffers of some versions that follow from the configuration
-OPTIONAL = (".num_batches_tracked",)  # that early versions of torch did not have
+logger = get_logger(__name__)
+
 UNUSED_ALIAS = "cls.predictions.bias"  # takes no part in BERT's forward; in an untied BERT it differs from decoder.bias
 UNLIKE_MXNET = ("mxnet-inception-v3", "mxnet-mobilenetv2")  # built from torchvision's layers, which are not MXNet's
 SHOWN = 4  # names in a line
-
-
-class Match(NamedTuple):
-    """The result of matching a model's tensor names with those of a source."""
-
-    found: dict[str, str]  # the model's name -> the source's
-    missing: list[str]
-    other_size: list[str]
-    superfluous: list[str]  # of the source
 
 
 def open_source(path: str | Path, config: Mapping[str, Any] | None = None) -> Source:
@@ -54,74 +53,7 @@ def open_source(path: str | Path, config: Mapping[str, Any] | None = None) -> So
     return dcp.weight_reader(directory)
 
 
-# --- matching
-
-
-class Names(NamedTuple):
-    """The unsplit model's state dict: the shape and the block of each tensor, and pairs of names of tied ones."""
-
-    shapes: dict[str, torch.Size]
-    blocks: dict[str, int]
-    same: list[tuple[str, str]]
-
-
-def names_of(model: LayeredModel, offered: Mapping[str, torch.Size]) -> Names:
-    """Return the names of a model's tensors, with the tied ones as pairs.
-
-    Placeholders of buffers take the `offered` shape; extra state and buffers of None are there only if offered.
-    """
-    names = Names({}, {}, list(model.ties.items()))
-    first: dict[int, str] = {}
-    flexible: dict[str, int] = {}
-    for index, block in enumerate(model.blocks):
-        for local, tensor in model.skeletons[index].state_dict(keep_vars=True).items():
-            name = block.prefix + local
-            if isinstance(tensor, Tensor) and not name.endswith(EXTRA_STATE):
-                names.shapes[name], names.blocks[name] = tensor.shape, index
-                if first.setdefault(id(tensor), name) != name:
-                    names.same.append((first[id(tensor)], name))
-        homes = find_homes([(block.prefix, model.skeletons[index])]).items()
-        flexible |= {name: index for name, home in homes if home.is_persistent and home.takes_any_shape}
-    for name, theirs in pair_names(names.blocks | flexible, offered).items():
-        if name in flexible:
-            names.shapes[name], names.blocks[name] = offered[theirs], flexible[name]
-    return names
-
-
-def match(
-    wanted: Mapping[str, torch.Size], given: Mapping[str, torch.Size], *, same: Iterable[tuple[str, str]]
-) -> Match:
-    """Find a counterpart for each wanted name.
-
-    `same` are pairs of names of one tensor; any name of a tensor serves all its other names. Nothing is taken of a
-    layer that has a tensor of another size.
-    """
-    found = pair_names(wanted, given)
-    used = set(found.values())
-    for group in _tied_groups(same):
-        theirs = next((found[name] for name in group if name in found), None)
-        if theirs is not None:
-            found |= {name: theirs for name in group if name in wanted and name not in found}
-    missing = [name for name in wanted if name not in found and not name.endswith(OPTIONAL)]
-    other_size = [name for name, theirs in found.items() if wanted[name] != given[theirs]]
-    superfluous = [name for name in given if name not in used and not name.endswith(DERIVED)]
-    resized = set(map(_layer, other_size))
-    taken = {name: theirs for name, theirs in found.items() if _layer(name) not in resized}
-    return Match(taken, missing, other_size, superfluous)
-
-
-def _layer(name: str) -> str:
-    return name.rpartition(".")[0]
-
-
-def _tied_groups(pairs: Iterable[tuple[str, str]]) -> list[list[str]]:
-    """Merge pairs of names of one tensor into one list of names per tensor."""
-    groups: list[list[str]] = []
-    for pair in pairs:
-        touched = [group for group in groups if set(pair) & set(group)]
-        merged = list(dict.fromkeys([*(name for group in touched for name in group), *pair]))
-        groups = [*(group for group in groups if group not in touched), merged]
-    return groups
+# --- what must fit
 
 
 def _first_block_of_head(matched: Match, model: LayeredModel, blocks: Mapping[str, int]) -> int:
@@ -138,111 +70,192 @@ def _first_block_of_head(matched: Match, model: LayeredModel, blocks: Mapping[st
     return 1 + max((blocks[name] for name in matched.found if blocks[name] < last), default=last - 1)
 
 
-def _report_match(
-    matched: Match, model: LayeredModel, blocks: Mapping[str, int], *, where: str, partial: bool, detail: str = ""
-) -> str:
-    """Return a line about what is taken and what is left out; `detail` is added to an error about the body.
+def check_initial_weights(model: LayeredModel, source: Source, *, partial: bool) -> tuple[Stored, str]:
+    """Return the readers for a model whose own values are all to be replaced, and a line about them.
 
     Raises:
         UserError: something does not fit; with `partial`, something outside the head, or everything.
     """
-    first_of_head = _first_block_of_head(matched, model, blocks) if matched.found else len(model.blocks)
-    body = [name for name in (*matched.missing, *matched.other_size) if blocks[name] < first_of_head]
-    problems = [
-        f"{what}: {_listed(names)}"
-        for what, names in (
-            ("missing", [name for name in matched.missing if not partial or name in body]),
-            ("of another size", [name for name in matched.other_size if not partial or name in body]),
-            ("superfluous", [] if partial and matched.found else matched.superfluous),
-        )
-        if names
-    ]
-    if problems:
-        remedy = detail if partial or body else "; --init-partial leaves heads out"
-        raise UserError(f"--init {where} does not fit {model.name}: {'; '.join(problems)}{remedy}")
-    line = f"initial weights from {where}: {len(set(matched.found.values()))} tensors"
-    fresh = [name for name in blocks if name not in matched.found and not name.endswith(OPTIONAL)]
-    left = [("of a fresh head", fresh), ("not used", matched.superfluous)]
-    return "; ".join([line, *(f"{what}: {_listed(names)}" for what, names in left if names)])
-
-
-def _listed(names: list[str]) -> str:
-    more = f" and {len(names) - SHOWN} more" if len(names) > SHOWN else ""
-    return ", ".join(names[:SHOWN]) + more
-
-
-def check_initial_weights(model: LayeredModel, source: Source, *, partial: bool) -> tuple[Match, str]:
-    """Match `source` with `model` without loading it; return the match and a line about it.
-
-    Raises:
-        UserError: the source does not fit the model; the same on every stage.
-    """
-    names = names_of(model, source.shapes)
-    matched = match(names.shapes, source.shapes, same=names.same)
+    state = ModelState.of(model)
+    matched = match(state, source)
     if source.format == "mxnet" and model.name in UNLIKE_MXNET and not matched.found:
         raise UserError(
             f"--init {source.where}: weights trained by MXNet cannot be loaded into {model.name}, which has "
             "torchvision's layers; give weights that torchvision or heturun wrote, or train from scratch"
         )
-    detail = _first_size_difference(matched, names, source)
-    line = _report_match(matched, model, names.blocks, where=source.where, partial=partial, detail=detail)
-    _check_ties(matched, names, model, source)
-    return matched, line
+    blocks = {name: block for name, block in state.blocks.items() if name in state.tensors or name in matched.found}
+    first_of_head = _first_block_of_head(matched, model, blocks) if matched.found else len(model.blocks)
+    body = [name for name in (*matched.missing, *matched.other_size) if blocks[name] < first_of_head]
+    # Published weights often have the heads of other tasks, which `from_pretrained` skips too.
+    may_skip = partial or (state.module is not None and transformers_model_in(state.module) is not None)
+    problems = {
+        "missing": [name for name in matched.missing if not partial or name in body],
+        "of another size": [name for name in matched.other_size if not partial or name in body],
+        "superfluous": [] if may_skip and matched.found else matched.superfluous,
+    }
+    if phrases := _listed(problems):
+        first_shapes = list(matched.other_size.values())[:1]
+        if partial or body:
+            phrases += first_shapes
+        elif len(model.blocks) == 1:  # its head cannot be told from its body
+            phrases += [*first_shapes, "if that is only a head, --init-partial leaves heads out"]
+        else:
+            phrases.append("--init-partial leaves heads out")
+        raise UserError(f"--init {source.where} does not fit {model.name}: {'; '.join(phrases)}")
+    for copies in _stored_ties(state, matched).values():
+        if difference := _tie_difference(copies, model.name):
+            raise UserError(f"--init {source.where}: {difference}; give --untied, or untie them in a model of your own")
+    return _without_wrappers(state, matched.found), _describe(matched, source, left_out="of a fresh head")
 
 
-def _first_size_difference(matched: Match, names: Names, source: Source) -> str:
-    paired = pair_names(names.shapes, source.shapes) if matched.other_size else {}
-    name = next((name for name in matched.other_size if name in paired), None)
-    if name is None:
-        return ""
-    return f"; {name} has shape {tuple(source.shapes[paired[name]])} there, {tuple(names.shapes[name])} in the model"
+def find_initial_weights(model: nn.Module, source: Source, *, partial: bool) -> tuple[Stored, str]:
+    """Return the readers for a module that keeps what the source lacks, and a line about them. No parameter is read.
+
+    What the module has no tensor of the stored shape for, such as extra state, is put into it at once.
+
+    Raises:
+        UserError: the source has none of its tensors; or, unless `partial`, has one with another shape.
+    """
+    state = ModelState.of(model)
+    matched = match(state, source)
+    for name, shapes in matched.other_size.items():
+        if not partial or state.tensors[name].is_meta:
+            raise UserError(
+                f"init={source.where!r}: {shapes}; build the model with the config of those weights, or give a new "
+                "head its values and add init_partial=True"
+            )
+    if not matched.found:
+        raise UserError(
+            f"init={source.where!r} has none of the model's tensors: it has names like {next(iter(source.shapes))}, "
+            f"the model like {next(iter(state.tensors), 'none')}; name the weights that were saved from such a model"
+        )
+    stored = _without_wrappers(state, matched.found)
+    for name, copies in _stored_ties(state, matched).items():
+        stored[name] = _compared_when_read(copies, state.name)
+    for name, home in sorted(find_homes([("", model)]).items(), key=lambda item: item[1].is_extra):
+        if name in state.flexible and name in stored:
+            value = stored[name].value()
+            if home.buffer is None or home.buffer.shape != value.shape:
+                home.write(value, torch.device("cpu"))
+    stored = {name: stored[name] for name, _ in named_state(model) if name in stored}
+    return stored, _describe(matched, source, left_out="not in it")
 
 
-def _check_ties(matched: Match, names: Names, model: LayeredModel, source: Source) -> None:
-    """Refuse a source that holds different values for a parameter that the model shares."""
-    for group in _tied_groups(names.same):
-        stored = [matched.found[name] for name in group if name in matched.found and name != UNUSED_ALIAS]
-        for other in dict.fromkeys(stored[1:]):
-            if other != stored[0] and not torch.equal(source.read(stored[0]), source.read(other)):
-                raise UserError(
-                    f"--init {source.where}: {stored[0]} and {other} differ, but {model.name} uses one for both; "
-                    "give --untied, or untie them in a model of your own"
-                )
+def _describe(matched: Match, source: Source, *, left_out: str) -> str:
+    count = len({stored.name for stored in matched.found.values()})
+    notes = _listed({left_out: matched.left_out, "not used": matched.superfluous})
+    return "; ".join([f"initial weights from {source.where}: {count} tensors", *notes])
 
 
-# --- loading
+def _listed(groups: Mapping[str, list[str]]) -> list[str]:
+    """Return a phrase for each group of names that is not empty."""
+    phrases = []
+    for title, names in groups.items():
+        if names:
+            more = f" and {len(names) - SHOWN} more" if len(names) > SHOWN else ""
+            phrases.append(f"{title}: {', '.join(names[:SHOWN])}{more}")
+    return phrases
+
+
+def _without_wrappers(state: ModelState, stored: Stored) -> dict[str, StoredTensor]:
+    """Leave out tensor subclasses, such as torchao's weights, which cannot take a plain tensor's values."""
+    tensors = state.tensors if state.module is None else dict(named_state(state.module))
+    wrappers = [name for name in stored if is_wrapper(tensors.get(name))]
+    for phrase in _listed({"init= does not replace weights that the script has quantised": wrappers}):
+        logger.warning(f"warning: {phrase}; load them before quantising")
+    return {name: tensor for name, tensor in stored.items() if name not in wrappers}
+
+
+def _stored_ties(state: ModelState, matched: Match) -> dict[str, list[StoredTensor]]:
+    """Return the copies of each tied parameter that is stored more than once, by its first name."""
+    ties = {}
+    for group in state.ties:
+        names = [name for name in group if name in matched.found and name != UNUSED_ALIAS]
+        copies = {matched.found[name].name: matched.found[name] for name in names}
+        if len(copies) > 1:
+            ties[names[0]] = list(copies.values())
+    return ties
+
+
+def _tie_difference(copies: list[StoredTensor], model_name: str) -> str:
+    first, *others = copies
+    for other in others:
+        if not torch.equal(first.value(), other.value()):
+            return f"{first.name} and {other.name} differ, but {model_name} uses one for both"
+    return ""
+
+
+def _compared_when_read(copies: list[StoredTensor], model_name: str) -> StoredTensor:
+    """Return the first copy of a tied parameter; only a stage that reads it compares it with the others."""
+
+    def read(name: str) -> Tensor:
+        if difference := _tie_difference(copies, model_name):
+            logger.warning(f"warning: in init=, {difference}, and takes the first; untie them to keep both")
+        return copies[0].read(name)
+
+    return StoredTensor(copies[0].origin, read)
+
+
+# --- copying into a model that has memory
 
 
 def load_initial_weights(
-    live: Mapping[str, Tensor], model: LayeredModel, source: Source, *, partial: bool, stage: Stage | None = None
+    live: Mapping[str, Tensor],
+    model: LayeredModel,
+    source: Source,
+    *,
+    partial: bool,
+    stage: Stage | None = None,
+    before_copy: Callable[[], object] = lambda: None,
 ) -> str:
     """Copy into a stage's `live` tensors ('model.NAME') what the source has for them; return a line about it.
 
     Args:
         partial: whether a head may be left as it is.
         stage: takes the buffers and the extra state itself, which may change their shapes.
+        before_copy: called once the model's own values are no longer needed.
 
     Raises:
         UserError: the source does not fit the model; the same on every stage.
     """
-    matched, line = check_initial_weights(model, source, partial=partial)
-    found = {f"model.{name}": theirs for name, theirs in matched.found.items()}
+    modules = () if stage is None else stage.modules
+    instance = instance_of(module for _, module in modules)
+    with GENERATOR_LOCK:
+        stored, line = check_initial_weights(model, source, partial=partial)
+        derived = DerivedValues([]) if instance is None else _derived_values(instance.model, stored)
+    before_copy()
     homes = {} if stage is None else stage.homes()
-    with torch.no_grad():
-        for name, tensor in live.items():
-            if name in found and name not in homes:
-                tensor.copy_(source.read(found[name]))
+    targets = {name.removeprefix("model."): tensor for name, tensor in live.items() if name not in homes}
+    loaded = _copy(stored, targets, modules)
+    with GENERATOR_LOCK:
+        derived.update()
     if stage is not None:
-        stage.restore({name: source.read(found[name]) for name in homes if name in found})
-        _note_origins(stage, live, source, matched.found)
+        stage.restore({f"model.{name}": each.value() for name, each in stored.items() if f"model.{name}" in homes})
+        frozen = {name for name, _, parameter in parameter_refs(modules) if not parameter.requires_grad}
+        frozen |= {tie.owner_name for tie in stage.ties if tie.frozen}
+        stage.origins.loaded |= {name: each for name, each in loaded.items() if name in frozen and each.origin.source}
     return line
 
 
-def _note_origins(stage: Stage, live: Mapping[str, Tensor], source: Source, found: Mapping[str, str]) -> None:
-    """Record where the frozen parameters that were just loaded come from."""
-    frozen = {name for name, _, parameter in parameter_refs(stage.modules) if not parameter.requires_grad}
-    for name in frozen | {tie.owner_name for tie in stage.ties if tie.frozen} if source.address else ():
-        if name in found and type(value := live.get(f"model.{name}")) is Tensor:
-            bits, shapes = checksum({VALUE: value}), {VALUE: list(value.shape)}
-            origin = Origin(source.address, {VALUE: found[name]}, dtype_name(value.dtype), None, bits, shapes)
-            stage.origins.loaded[name] = Loaded(origin, bits)
+def fill_module(model: nn.Module, stored: Stored) -> None:
+    """Copy the result of `find_initial_weights` into a whole module."""
+    derived = _derived_values(model, stored)
+    _copy(stored, dict(named_state(model)), [("", model)])
+    derived.update()
+
+
+def _derived_values(model: nn.Module, stored: Stored) -> DerivedValues:
+    replaced = {id(tensor) for name, tensor in named_state(model) if name in stored}
+    return DerivedValues([adapter for adapter in adapters_of(model) if adapter.loses_its_base(replaced)])
+
+
+def _copy(stored: Stored, targets: Mapping[str, Tensor], modules: Modules) -> dict[str, Loaded]:
+    """Copy the stored values into the targets that have any, quantising as their layers do; return their origins."""
+    layers = {f"{prefix}{path}weight": layer for prefix, module in modules for path, layer in quantised_layers(module)}
+    loaded = {}
+    for name, target in targets.items():
+        if name in stored:
+            entries, origin = stored[name].origin.fetch(stored[name].read, target.device)
+            target.detach().copy_(entries[VALUE])
+            loaded[name] = finish_loading(layers.get(name), entries, origin)
+    return loaded

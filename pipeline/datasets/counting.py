@@ -3,14 +3,15 @@
     loss of the batch = sum of count(micro-batch) * loss(micro-batch) / sum of count(micro-batch)
 
 Whether a model shifts its labels, and which label it ignores, is observed in one forward: classes of the same name
-differ in it (GPT-2's causal model shifts them, BART's does not).
+differ in it (GPT-2's causal model shifts them, BART's does not). Weights on the meta device have stand-ins in it.
 """
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -24,6 +25,7 @@ from typing_extensions import override
 from pipeline.core.log import get_logger
 from pipeline.datasets.seeding import seeded_for_loading
 from pipeline.errors import UserError
+from pipeline.models.global_rng import kept_generators
 from pipeline.models.labels import IGNORE_INDEX
 from pipeline.models.replay.batch import Loss, input_and_label
 from pipeline.models.replay.chunked_head import find_head
@@ -31,7 +33,7 @@ from pipeline.models.replay.deferred_logits import deferring_logits
 from pipeline.models.replay.run import run_trial
 from pipeline.models.replay.trial import ON_CPU, Conditions, trial_of
 
-logger = get_logger(__name__)
+logger = get_logger(__name__, rank_zero_only=True)
 
 Count = Callable[[Any], Any]  # batch -> a number
 
@@ -43,6 +45,7 @@ class LabelCount:
     key: Any
     shifted: bool = False
     ignored: int = IGNORE_INDEX
+    why_guessed: str = field(default="", compare=False)  # empty if it was observed
 
     def __call__(self, batch: Any) -> int:
         labels = batch[self.key][..., 1:] if self.shifted else batch[self.key]
@@ -68,6 +71,16 @@ def choose_count(
     if key == "shift_labels" or example[key].dim() < 2:
         return LabelCount(key)
     return _observed_count(model, example, key, conditions)
+
+
+def log_if_guessed(count: Count | None) -> None:
+    """Print the result of `choose_count` if it could not be observed."""
+    if isinstance(count, LabelCount) and count.why_guessed:
+        shifted = ", without the first of each sequence" if count.shifted else ""
+        logger.info(
+            f"{count.why_guessed}, so its loss is taken for a mean over the {count.key} that are not "
+            f"{count.ignored}{shifted}; if it is not, give count="
+        )
 
 
 def checked_count(count: Count, batch: Any) -> float:
@@ -115,17 +128,25 @@ def _observed_count(model: nn.Module, example: Mapping[str, Any], key: str, cond
         with torch.no_grad(), calls:
             model(**batch)
 
-    if not any(parameter.is_meta or is_lazy(parameter) for parameter in model.parameters()):
-        batch = tree_map_only(Tensor, lambda tensor: tensor.to(conditions.device, copy=True), {**example, key: marked})
-        try:
-            with seeded_for_loading(0), deferring_logits(find_head(model)), trial_of(model, None, conditions) as trial:
-                run_trial(trial, forward, batch)
-        except Exception as error:  # `cut` reports a model that fails on the real labels, too
-            logger.debug("the model fails on marked labels, so its class decides whether they are shifted: %r", error)
+    lazy = next(filter(is_lazy, model.parameters()), None)
+    device = conditions.device if lazy is None else lazy.device
+    batch = tree_map_only(Tensor, lambda tensor: tensor.to(device, copy=True), {**example, key: marked})
+    why_guessed = "the model calls no cross-entropy of torch"
+    try:
+        with seeded_for_loading(0):
+            if lazy is None:
+                with deferring_logits(find_head(model)), trial_of(model, None, conditions) as trial:
+                    run_trial(trial, forward, batch)
+            else:  # a forward gives lazy modules their values, which no trial can undo
+                with kept_generators(device):
+                    forward(copy.deepcopy(model), batch)
+    except Exception as error:  # `cut` reports a model that fails on the real labels, too
+        why_guessed = f"the model fails on trial labels ({type(error).__name__})"
+        logger.debug("%s: %r", why_guessed, error)
     if calls.ctc:
         return None
     if not calls.targets:
-        return LabelCount(key, shifted=_is_causal(model))
+        return LabelCount(key, shifted=_is_causal(model), why_guessed=why_guessed)
     target, ignored = max(calls.targets, key=lambda call: call[0].numel())
     return LabelCount(key, shifted=not bool((target == 1).any()), ignored=ignored)
 

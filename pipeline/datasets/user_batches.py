@@ -26,7 +26,7 @@ from pipeline.data.loader import Batch, Key
 from pipeline.data.read_retry import read_sample
 from pipeline.datasets.base import Split, epoch_and_index
 from pipeline.datasets.collate import Collate, Collator
-from pipeline.datasets.counting import Count, checked_count, choose_count
+from pipeline.datasets.counting import Count, checked_count, choose_count, log_if_guessed
 from pipeline.datasets.seeding import TRAIN, VALIDATION, generator_lock, seeded_for_sample
 from pipeline.datasets.streams import StreamReader, is_stream, validation_samples
 from pipeline.datasets.user_dataset import REPEATED_SAMPLES, KeptHalves, same_values
@@ -254,6 +254,7 @@ def prepare_data(
         count=count,
         conditions=conditions,
     )
+    log_if_guessed(count)
     first, keys = _first_batch(train, samples, count)
     batches = example if isinstance(example, BatchFormat) else BatchFormat(example if is_batch else first)
     kept = [(key, train.sample(key)) for key in keys] if train.stream else []
@@ -275,6 +276,7 @@ def prepare_own_batches(
     collator = Collator(lambda batches: batches[0], model if loss is None else None)
     candidates = parts if example is None else [collator.finish(example)]
     count = choose_count(model, candidates[0], loss=loss, count=count, conditions=conditions)
+    log_if_guessed(count)
     countable = next((each for each in candidates if count is not None and checked_count(count, each)), None)
     batches = BatchFormat(candidates[0] if countable is None else countable)
     kept = None if countable is None else tuple(map(torch.clone, batches.example))

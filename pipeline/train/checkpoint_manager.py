@@ -195,9 +195,17 @@ class CheckpointManager:
             model, live = self._task.model, self._stage.model_state() | self._stage.borrowed_state()
             source = open_source(self._settings.init, model.config)
             partial = self._settings.init_partial
-            rank_zero_logger.info(load_initial_weights(live, model, source, partial=partial, stage=self._stage))
+            line = load_initial_weights(
+                live, model, source, partial=partial, stage=self._stage, before_copy=self._wait_for_threads
+            )
+            rank_zero_logger.info(line)
         if self._settings.saves_state:
             self._stage.model_state(strict=True)  # refuse now what the first checkpoint could not store
+
+    def _wait_for_threads(self) -> None:
+        """Wait for the workers that are threads of this process, which share the memory of frozen weights."""
+        if self._world.identity.threads and not self._collectives.joined_late:
+            self._collectives.barrier()
 
     def _resume(self, resume: ResumeState) -> None:
         from pipeline.checkpointing import dcp

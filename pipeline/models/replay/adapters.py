@@ -1,8 +1,8 @@
-"""Initialise the adapters of a peft model on the meta device.
+"""Initialise the adapters of a peft model whose base weights are read after peft has wrapped it.
 
-peft moves new adapters to their base layer's device, which discards their initial values. So once a base layer has been
-read, peft wraps it a second time, and the model's adapter takes the values of that new one. This serves every method
-and setting alike, also those that look at the base weight, as DoRA does.
+On the meta device, new adapters have no values. So once a base layer has been read, peft wraps it a second time, and
+the model's adapter takes the values of that new one. This serves every method and setting alike, also those that look
+at the base weight, as DoRA does. An adapter that has values takes only those that follow from the base weight.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from __future__ import annotations
 import sys
 import warnings
 import zlib
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any, NamedTuple
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from pipeline.errors import UserError
 from pipeline.models.global_rng import seeded
@@ -23,8 +23,10 @@ from pipeline.models.origins import checksum
 from pipeline.models.replay.released import give_value
 from pipeline.models.replay.trial import explained
 from pipeline.models.replay.units import copy_modules
+from pipeline.models.tensor_subclasses import flattened
 
-REMEDY = "build this model with its weights, or give init= weights that include the adapter"
+REMEDY = "build this model with its weights, as from_pretrained does, or give init= weights that include the adapter"
+SAME_VALUE = 1e-2  # the relative difference between two devices' results, in 16 bits
 
 
 class Adapter(NamedTuple):
@@ -48,22 +50,78 @@ class Adapter(NamedTuple):
         Raises:
             UserError: peft cannot do so without changing the base layer.
         """
-        what = f"the adapter {self.name!r} of {self.path} cannot be initialised on the meta device"
-        base, parent = copy_modules(self.layer.get_base_layer()), nn.Module()
-        before, config = checksum(base.state_dict()), self.tuner.peft_config[self.name]
+        values = self.new_values(seed)
+        tied = getattr(self.tuner.peft_config[self.name], "target_modules_to_tie", None) or ()
+        for name, parameter in self.parameters.items():
+            if values[name].is_meta or self.path.rpartition(".")[2] in tied:
+                raise UserError(f"{self._failure}, since it depends on another layer; {REMEDY}")
+            if id(parameter) in missing:
+                give_value(parameter, values[name].to(parameter.dtype).contiguous())
+
+    def new_values(self, seed: int) -> dict[str, Tensor]:
+        """Return the parameters of such an adapter that peft adds to the base layer now; raises as `initialise`."""
+        base = copy_modules(self.layer.get_base_layer())
+        before = checksum(flattened(base.state_dict()))
+        parent = nn.Module()
+        key = self.path.rpartition(".")[2]
+        config = self.tuner.peft_config[self.name]
         more = {"parameter_name": self.layer.parameter_name} if hasattr(self.layer, "parameter_name") else {}
-        seed, key = block_seed(seed, zlib.crc32(f"{self.path}.{self.name}".encode())), self.path.rpartition(".")[2]
-        with explained(what, REMEDY), seeded(seed), torch.device("cpu"), warnings.catch_warnings():
+        seed = block_seed(seed, zlib.crc32(f"{self.path}.{self.name}".encode()))
+        with explained(self._failure, REMEDY), seeded(seed), torch.device("cpu"), warnings.catch_warnings():
             warnings.simplefilter("ignore")  # peft has given them once
             self.tuner._create_and_replace(config, self.name, base, key, parent, current_key=self.path, **more)
-            values = {name: parent.get_parameter(f"{key}.{name}") for name in self.parameters}
-        if checksum(base.state_dict()) != before:
-            raise UserError(f"{what}, since its initialisation changes the base weight; {REMEDY}")
-        for name, parameter in self.parameters.items():
-            if values[name].is_meta or key in (getattr(config, "target_modules_to_tie", None) or ()):
-                raise UserError(f"{what}, since it depends on another layer; {REMEDY}")
-            if id(parameter) in missing:
-                give_value(parameter, values[name].detach().to(parameter.dtype).contiguous())
+            values = {name: parent.get_parameter(f"{key}.{name}").detach() for name in self.parameters}
+        if checksum(flattened(base.state_dict())) != before:
+            raise UserError(f"{self._failure}, since its initialisation changes the base weight; {REMEDY}")
+        return values
+
+    def loses_its_base(self, replaced: Collection[int]) -> bool:
+        """Whether it has values, and the tensors with the `replaced` ids include its base layer's but not its own."""
+        base = list(self.layer.get_base_layer().parameters())
+        if any(each.is_meta for each in (*base, *self.parameters.values())):
+            return False
+        is_replaced = any(id(each) in replaced for each in self.parameters.values())
+        return not is_replaced and any(id(each) in replaced for each in base)
+
+    @property
+    def _failure(self) -> str:
+        return f"the adapter {self.name!r} of {self.path} cannot be initialised for the weights of init="
+
+
+class DerivedValues:
+    """The parameters that peft has computed from base weights which are about to be replaced, as DoRA's magnitudes.
+
+    They are those that a new adapter would have too, which random and trained ones are not.
+    """
+
+    def __init__(self, adapters: Iterable[Adapter]) -> None:
+        self._derived: list[tuple[Adapter, dict[str, Tensor]]] = []
+        for adapter in adapters:
+            derived = {}
+            for name, value in adapter.new_values(seed=0).items():
+                parameter = adapter.parameters[name]
+                if value.any() and torch.allclose(parameter, value.to(parameter), rtol=SAME_VALUE):
+                    derived[name] = value
+            if derived:
+                self._derived.append((adapter, derived))
+
+    def update(self) -> None:
+        """Compute them again, from the new base weights."""
+        for adapter, before in self._derived:
+            for name, value in adapter.new_values(seed=0).items():
+                if name in before and not torch.equal(value, before[name]):
+                    adapter.parameters[name].detach().copy_(value)
+
+
+def adapter_parameters(model: nn.Module) -> Iterator[nn.Parameter]:
+    """Yield the parameters of peft's adapters, and of its prompts unless they were copied from the embeddings."""
+    for adapter in adapters_of(model):
+        yield from adapter.parameters.values()
+    wrapper: Any = model
+    if "prompt_encoder" in model._modules and hasattr(model, "peft_config"):
+        for name, encoder in wrapper.prompt_encoder.items():
+            if getattr(wrapper.peft_config[name], "prompt_tuning_init", "RANDOM") == "RANDOM":
+                yield from encoder.parameters()
 
 
 def adapters_of(model: nn.Module) -> Iterator[Adapter]:

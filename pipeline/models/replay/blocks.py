@@ -20,7 +20,7 @@ from pipeline.models.forward_code import may_unfreeze_others
 from pipeline.models.modes import enter_training_mode, saved_modes
 from pipeline.models.origins import Loaded, finish_loading
 from pipeline.models.quantised import VALUE, free_scales
-from pipeline.models.replay.adapters import Adapter, adapters_of
+from pipeline.models.replay.adapters import Adapter, DerivedValues, adapters_of
 from pipeline.models.replay.batch import BatchFormat, Loss
 from pipeline.models.replay.chunked_head import ChunkedHead
 from pipeline.models.replay.intercept import Compute, Unit, UnitSeeds
@@ -152,8 +152,11 @@ class Instance(ModuleTree):
     def read_weights(self, block: int) -> None:
         """Give the parameters of a block their stored values, unless another block has them already."""
         new = self.identities([block]) - self.identities(self._built) if self.recipe.stored else set()
-        self._read(new)
         missing = {key for key in new if isinstance(key, int)}
+        replaced = missing & {self.homes[name].identity for name in self.recipe.stored if name in self.homes}
+        derived = DerivedValues([each for each in self._adapters if each.loses_its_base(replaced)] if replaced else [])
+        self._read(new)
+        derived.update()
         for adapter in self._adapters if missing else ():
             empty = {id(each) for each in adapter.parameters.values() if each.is_meta} & missing
             if empty:

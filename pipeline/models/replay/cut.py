@@ -26,7 +26,7 @@ from pipeline.models.replay.batch import BatchFormat, Loss, check_loss, default_
 from pipeline.models.replay.blocks import Recipe
 from pipeline.models.replay.check import check_copy_is_private, check_cut
 from pipeline.models.replay.chunked_head import ChunkedHead, whole_logit_bytes
-from pipeline.models.replay.meta import Stored, fill_buffers, first_on_meta
+from pipeline.models.replay.meta import Stored, check_has_values, fill_buffers, first_on_meta
 from pipeline.models.replay.plan import Plan
 from pipeline.models.replay.planner import empty_plan, make_plan, single_block
 from pipeline.models.replay.run import run_trial
@@ -138,8 +138,8 @@ def cut(
     """
     check_is_module(model)
     check_loss(loss)
-    if stored is None and (on_meta := first_on_meta(model)) is not None:
-        raise UserError(f"{on_meta} is on the meta device; give init=, a hub name, a directory or a safetensors file")
+    if stored is None:
+        check_has_values(model)
     batches, loss = example if isinstance(example, BatchFormat) else BatchFormat(example), loss or default_loss
     prepare_for_training(model)
     if options.split:
