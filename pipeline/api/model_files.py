@@ -42,28 +42,39 @@ class ModelFiles:
     """
 
     def __init__(self, model: object, processing_class: Any = None) -> None:
-        self._model, self.processing_class = model, checked_processing_class(processing_class)
+        self._model = model
+        self.processing_class = checked_processing_class(processing_class)
+        # Caches `as_tensors`: the processing class that was saved, and the files.
         self._tensors: tuple[Any, dict[str, Tensor]] | None = None
 
     def note_collator(self, collate: Any) -> None:
-        """Take a collator's tokenizer or processor, unless there is one."""
-        held = {name: getattr(collate, name, None) for name in ("processor", "processing_class", "tokenizer")}
-        found = [each for each in (*held.values(), collate) if hasattr(each, "save_pretrained")]
-        if self.processing_class is None and found:
-            self.processing_class = found[0]
+        """Use a collator's tokenizer or processor as `processing_class`, unless that is already set."""
+        candidates = [getattr(collate, name, None) for name in ("processor", "processing_class", "tokenizer")]
+        candidates.append(collate)
+        savable = [candidate for candidate in candidates if hasattr(candidate, "save_pretrained")]
+        if self.processing_class is None and savable:
+            self.processing_class = savable[0]
 
     def as_tensors(self) -> Mapping[str, Tensor]:
         """Return the bytes of each file, by its path in the directory."""
-        if self._tensors is None or self._tensors[0] is not self.processing_class:
-            with tempfile.TemporaryDirectory(prefix="heturun-files-") as name:
-                self._write(directory := Path(name))
-                files = filter(Path.is_file, directory.rglob("*"))
-                found = {str(each.relative_to(name)): torch.from_numpy(np.fromfile(each, np.uint8)) for each in files}
-            self._tensors = self.processing_class, found
-        return self._tensors[1]
+        if self._tensors is not None:
+            saved_class, cached_files = self._tensors
+            if saved_class is self.processing_class:
+                return cached_files
+
+        files = {}
+        with tempfile.TemporaryDirectory(prefix="heturun-files-") as name:
+            directory = Path(name)
+            self._write(directory)
+            for path in filter(Path.is_file, directory.rglob("*")):
+                relative_path = str(path.relative_to(directory))
+                files[relative_path] = torch.from_numpy(np.fromfile(path, np.uint8))
+        self._tensors = (self.processing_class, files)
+        return files
 
     def _write(self, directory: Path) -> None:
-        if isinstance(model := self._model, nn.Module) and hasattr(model, "save_pretrained"):
+        model = self._model
+        if isinstance(model, nn.Module) and hasattr(model, "save_pretrained"):
             try:
                 _write_configs(model, directory)
                 (directory / LAYOUT_FILE).write_text(json.dumps(layout_of(model)))
@@ -75,7 +86,9 @@ class ModelFiles:
 
 def checked_processing_class(given: Any) -> Any:
     """Return a value of `processing_class=`; raise `UserError` if it cannot be saved."""
-    if given is not None and given is not False and (isinstance(given, type) or not hasattr(given, "save_pretrained")):
+    if given is None or given is False:
+        return given
+    if isinstance(given, type) or not hasattr(given, "save_pretrained"):
         raise UserError(
             f"processing_class={given!r:.60}: expected a tokenizer or a processor; give what AutoTokenizer or "
             "AutoProcessor has loaded"
@@ -93,24 +106,24 @@ def _adapter_folder(adapter: str) -> Path:
 
 def _write_configs(model: Any, directory: Path) -> None:
     if _is_peft(model):
-        base = type(model.get_base_model())
+        base_class = type(model.get_base_model())
         for adapter, config in model.peft_config.items():
             config = copy.copy(config)
             config.inference_mode = True
-            mapping = (
-                None if config.task_type else {"base_model_class": base.__name__, "parent_library": base.__module__}
-            )
+            mapping = None
+            if not config.task_type:  # AutoPeftModel then needs the name of the class
+                mapping = {"base_model_class": base_class.__name__, "parent_library": base_class.__module__}
             config.save_pretrained(str(directory / _adapter_folder(adapter)), auto_mapping_dict=mapping)
     elif hasattr(model, "save_config"):  # of diffusers
         model.save_config(directory)
     else:
-        twin: Any = with_tensors(model, lambda tensor: tensor)
-        tolerate_bad_configs(twin)
-        twin.config.architectures = [type(model).__name__]
-        twin.config.dtype = next(each.dtype for each in model.parameters() if each.is_floating_point())
-        twin.config.save_pretrained(str(directory))
-        if twin.can_generate():
-            twin.generation_config.save_pretrained(str(directory))
+        model_copy: Any = with_tensors(model, lambda tensor: tensor)
+        tolerate_bad_configs(model_copy)
+        model_copy.config.architectures = [type(model).__name__]
+        model_copy.config.dtype = next(weight.dtype for weight in model.parameters() if weight.is_floating_point())
+        model_copy.config.save_pretrained(str(directory))
+        if model_copy.can_generate():
+            model_copy.generation_config.save_pretrained(str(directory))
 
 
 def layout_of(model: Any) -> Layout:
@@ -119,19 +132,28 @@ def layout_of(model: Any) -> Layout:
     if _is_peft(model):
         from peft import get_peft_model_state_dict
 
-        empty = {name: torch.empty(each.shape, device="meta") for name, each in state.items()}
-        names, layout = {id(each): name for name, each in empty.items()}, {}
+        # peft renames the tensors that it saves, so they are recognised by identity.
+        placeholders = {name: torch.empty(tensor.shape, device="meta") for name, tensor in state.items()}
+        name_by_id = {id(tensor): name for name, tensor in placeholders.items()}
+        layout = {}
         for adapter in model.peft_config:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")
-                saved = get_peft_model_state_dict(model, dict(empty), adapter)
-            if not all(id(each) in names for each in saved.values()):
+                saved = get_peft_model_state_dict(model, dict(placeholders), adapter)
+            if not all(id(tensor) in name_by_id for tensor in saved.values()):
                 raise UserError(f"peft computes what it saves of {type(model.peft_config[adapter]).__name__}")
-            layout[str(_adapter_folder(adapter) / ADAPTER_FILE)] = {key: names[id(each)] for key, each in saved.items()}
+            file = str(_adapter_folder(adapter) / ADAPTER_FILE)
+            layout[file] = {key: name_by_id[id(tensor)] for key, tensor in saved.items()}
         return layout
     tied = getattr(model, "all_tied_weights_keys", None) or {}
-    kept = {name: name for name in state if not (name in tied and state[name] is state.get(tied[name]))}
-    return {"diffusion_pytorch_model.safetensors" if hasattr(model, "save_config") else WEIGHTS_FILE: kept}
+    saved_names = {}
+    for name, tensor in state.items():
+        is_alias = name in tied and tensor is state.get(tied[name])
+        if not is_alias:
+            saved_names[name] = name
+    if hasattr(model, "save_config"):  # of diffusers
+        return {"diffusion_pytorch_model.safetensors": saved_names}
+    return {WEIGHTS_FILE: saved_names}
 
 
 def load_exported(model: nn.Module, path: Path) -> None:
@@ -159,5 +181,6 @@ def load_exported(model: nn.Module, path: Path) -> None:
         if tensor.requires_grad and id(tensor) not in readers:
             raise UserError(f"{path} has no {name} of shape {tuple(tensor.shape)}; give an export of this model")
     for tensor in state.values():
-        if (read := readers.pop(id(tensor), None)) is not None and not tensor.is_meta:
+        read = readers.pop(id(tensor), None)  # a tied weight is read once
+        if read is not None and not tensor.is_meta:
             tensor.detach().copy_(read())
