@@ -33,9 +33,15 @@ from pipeline.train.profiling.profile_cache import ProfileCache
 logger = get_logger(__name__, rank_zero_only=True)
 
 MEASURING = "measuring the blocks, to balance the stages"
-BALANCED_BY = (  # settings
-    *("partition", "profile", "bandwidth", "activation_compression"),
-    *("pipeline", "microbatches", "accumulate", "recompute"),
+BALANCED_BY = (  # the settings on which a balanced partition depends
+    "partition",
+    "profile",
+    "bandwidth",
+    "activation_compression",
+    "pipeline",
+    "microbatches",
+    "accumulate",
+    "recompute",
 )
 
 
@@ -49,7 +55,7 @@ def resolve_partitions(
     """
     world = collectives.world
     choose = partial(choose_partitions, settings, task, world, profile=profile, memory=memory)
-    if all(static_partition(settings, task, world, each) for each in separate_pipelines(settings, world)):
+    if all(static_partition(settings, task, world, pipeline) for pipeline in separate_pipelines(settings, world)):
         return choose()
 
     def check_and_choose() -> Partitions:
@@ -57,35 +63,43 @@ def resolve_partitions(
         return choose()
 
     profile.devices.gather(collectives)
-    return tuple(map(tuple, memory.ask_leader(collectives, check_and_choose)))
+    partitions = memory.ask_leader(collectives, check_and_choose)
+    return tuple(tuple(counts) for counts in partitions)  # JSON has made lists of them
 
 
 def choose_partitions(
     settings: Settings, task: Task, world: World, *, profile: ProfileCache, memory: MemoryModel
 ) -> Partitions:
     """Return each pipeline's blocks per stage, without asking other ranks."""
-    found = tuple(
-        static_partition(settings, task, world, each)
-        or balanced_partition(settings, task, world, profile=profile, memory=memory, pipeline=each)
-        for each in separate_pipelines(settings, world)
-    )
-    return found * (world.num_pipelines // len(found))
+    partitions = []
+    for pipeline in separate_pipelines(settings, world):
+        counts = static_partition(settings, task, world, pipeline)
+        if not counts:
+            counts = balanced_partition(settings, task, world, profile=profile, memory=memory, pipeline=pipeline)
+        partitions.append(counts)
+    if len(partitions) == 1:  # all pipelines share it
+        partitions *= world.num_pipelines
+    return tuple(partitions)
 
 
 def static_partition(
     settings: Settings, task: Task, world: World, pipeline: int | None = None
 ) -> tuple[int, ...] | None:
     """Return the blocks per stage of one pipeline, or of all alike, if no measuring is needed for that; else None."""
-    rows, per_worker = world.placement.rows_of(pipeline or 0), settings.num_stages_per_worker
+    rows = world.placement.rows_of(pipeline or 0)
+    per_worker = settings.num_stages_per_worker
     spec = partition_of(settings.partition, world.placement.depths, pipeline or 0)
     if isinstance(task.model, CutModel) and not task.model.recipe.plan.is_traced:
         return (1,)
     try:
         model = _counted_model(task.model, given_blocks(spec))
         if needs_profile(model, spec, rows, stages_per_worker=per_worker):
-            is_even = settings.emulate_blocks is not None  # such blocks are equal, and their times cannot be measured
-            return even_partition(len(model.blocks), len(rows) * per_worker) if is_even else None
-        return _converted(choose_partition(model, spec, rows, stages_per_worker=per_worker), model, task)
+            if settings.emulate_blocks is None:
+                return None
+            # Emulated blocks are equal, and their times cannot be measured.
+            return even_partition(len(model.blocks), len(rows) * per_worker)
+        counts = choose_partition(model, spec, rows, stages_per_worker=per_worker)
+        return _converted(counts, model, task)
     except UserError as error:
         if pipeline is None:
             raise
@@ -105,10 +119,15 @@ def _converted(counts: Sequence[int], counted: LayeredModel, task: Task) -> tupl
     """Return a partition of the blocks of `counted` as one of the task's, with the same cuts."""
     if len(counted.blocks) == len(task.model.blocks):
         return tuple(counts)
-    names, starts = [f"{block.name}." for block in task.model.blocks], [0]
+    names = [f"{block.name}." for block in task.model.blocks]
+    starts = [0]
     for start, _ in stage_ranges(counts)[1:]:
         level = f"{counted.blocks[start].name}."
-        starts.append(next((index for index, name in enumerate(names) if name.startswith(level)), starts[-1] + 1))
+        blocks_of_level = [index for index, name in enumerate(names) if name.startswith(level)]
+        if blocks_of_level:
+            starts.append(blocks_of_level[0])
+        else:
+            starts.append(starts[-1] + 1)
     return tuple(stop - start for start, stop in pairwise((*starts, len(names))))
 
 
@@ -130,11 +149,13 @@ def balanced_partition(
     """
     _write_missing_profile(settings, task, world, profile)
     whose = "" if pipeline is None else f" of pipeline {pipeline}"
-    if (kept := resumed_partition(settings, task, world, pipeline)) is not None:
+    resumed_counts = resumed_partition(settings, task, world, pipeline)
+    if resumed_counts is not None:
         logger.info(f"the partition{whose} is the checkpoint's")
-        return kept
+        return resumed_counts
     costs, counts = balance(settings, memory, profile=profile, pipeline=pipeline)
-    logger.info((whose and f"the stages{whose}:\n") + costs.table(counts))
+    heading = "" if pipeline is None else f"the stages{whose}:\n"
+    logger.info(heading + costs.table(counts))
     return _converted(counts, profile.model, task)
 
 
@@ -147,7 +168,8 @@ def balance(
     _write_missing_profile(settings, task, world, profile)
     measured = profile.read() or profile.quick
     if measured is None:
-        measured = profile.quick = _quick_profile(settings, task, world)
+        measured = _quick_profile(settings, task, world)
+        profile.quick = measured
     sizes = Sizes(measured.costs, tied_size(profile.model))
     placement = world.placement
     by_rank = profile.devices.costs_by_rank(measured, world)
@@ -173,7 +195,8 @@ def _write_missing_profile(settings: Settings, task: Task, world: World, profile
 
 
 def _quick_profile(settings: Settings, task: Task, world: World) -> Profile:
-    batch, autocast = microbatch_size(settings), AMP[settings.amp]
+    batch = microbatch_size(settings)
+    autocast = AMP[settings.amp]
     conditions = conditions_of(task.model, batch=batch, device=world.device, autocast=autocast)
     with startup_phase(MEASURING):
         return Profile(conditions, quick_block_costs(settings, task, world.device))
@@ -184,16 +207,24 @@ def resumed_partition(
 ) -> tuple[int, ...] | None:
     """Return the partition of the checkpoint to resume, if it was balanced for as many stages and the same options."""
     directory = settings.resume_directory
-    stored = None if directory is None else attempt(lambda: checkpoint_partition(directory, pipeline))
-    if stored is None or isinstance(stored, UserError):  # resuming reports it
+    if directory is None:
         return None
-    (counts, before), now = stored, settings.to_values()
-    before, now = (each | {"microbatches": stored_microbatches(each)} for each in (before, now))
+    stored = attempt(lambda: checkpoint_partition(directory, pipeline))
+    if isinstance(stored, UserError):  # resuming reports it
+        return None
+    counts, old_settings = stored
+    new_settings = settings.to_values()
+    # Compare the numbers of micro-batches in effect, whether they were given or not.
+    old_settings = old_settings | {"microbatches": stored_microbatches(old_settings)}
+    new_settings = new_settings | {"microbatches": stored_microbatches(new_settings)}
     if len(counts) != world.placement.depths[pipeline or 0] * settings.num_stages_per_worker:
         return None
     model = _counted_model(task.model, sum(counts))
-    fits = sum(counts) == len(model.blocks) and all(before.get(name) == now[name] for name in BALANCED_BY)
-    return _converted(counts, model, task) if fits else None
+    if sum(counts) != len(model.blocks):
+        return None
+    if any(old_settings.get(name) != new_settings[name] for name in BALANCED_BY):
+        return None
+    return _converted(counts, model, task)
 
 
 def check_before_measuring(settings: Settings, task: Task, collectives: Collectives) -> None:

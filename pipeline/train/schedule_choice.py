@@ -18,7 +18,8 @@ from pipeline.train.partitioning import balance, check_before_measuring, resumed
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
 
-LIBRARIES = ("torch", "transformers", "peft")  # whose modules change no gradient in place, which a split refuses
+# The modules of these libraries change no gradient in place, which a split backward would refuse.
+LIBRARIES = ("torch", "transformers", "peft")
 
 
 def with_schedule(
@@ -47,21 +48,35 @@ def with_schedule(
 
 def _candidates(settings: Settings, memory: MemoryModel) -> list[str]:
     """Return the V schedules that can train what 1F1B does here; none for a model without tied weights."""
-    task, workers, model = memory.task, memory.world.num_stages, memory.task.model
-    is_free = task.chooses_schedule and settings.partition is None and settings.stages_per_worker is None
-    is_free = is_free and memory.world.placement.is_rectangle
-    if not is_free or not 1 < workers <= len(model.blocks) // 2 or static_partition(settings, task, memory.world):
+    task = memory.task
+    world = memory.world
+    model = task.model
+    may_choose = task.chooses_schedule and settings.partition is None and settings.stages_per_worker is None
+    if not may_choose or not world.placement.is_rectangle:
+        return []
+    max_workers = len(model.blocks) // 2  # a V has two stages per worker
+    if not 1 < world.num_stages <= max_workers:
+        return []
+    if static_partition(settings, task, world):
         return []
     with GENERATOR_LOCK:
-        if not tied_size(model) or (isinstance(model, CutModel) and model.recipe.plan.outer_changes):
+        if not tied_size(model):
             return []
-    return ["1f1b-v", "zb-v"] if not settings.compile and _may_split(model) else ["1f1b-v"]
+        if isinstance(model, CutModel) and model.recipe.plan.outer_changes:  # a worker would make them twice
+            return []
+    names = ["1f1b-v"]
+    if not settings.compile and _may_split(model):
+        names.append("zb-v")
+    return names
 
 
 def _may_split(model: LayeredModel) -> bool:
+    """Return whether the model's backward is known to be safe to split, as zero-bubble schedules do."""
+
     def is_plain(module: nn.Module) -> bool:
         hooks = module._backward_hooks or module._backward_pre_hooks or module._forward_hooks
-        return type(module).__module__.partition(".")[0] in LIBRARIES and not hooks
+        library = type(module).__module__.partition(".")[0]
+        return library in LIBRARIES and not hooks
 
     return isinstance(model, CutModel) and all(map(is_plain, model.recipe.template.modules()))
 
@@ -72,13 +87,18 @@ def _fastest(settings: Settings, names: list[str], memory: MemoryModel, profile:
     blocks = len(profile.model.blocks)
     if not costs.step_times.separates_ties(counts) or blocks < 2 * memory.world.num_stages:
         return settings.pipeline
-    best, limit_s = settings.pipeline, costs.step_times.seconds(counts) * MIN_GAIN
+    best = settings.pipeline
+    limit_s = costs.step_times.seconds(counts) * MIN_GAIN
     for name in names:
         candidate = replace(settings, pipeline=name)
         costs, counts = balance(candidate, memory, profile=profile)
         seconds = costs.step_times.seconds(counts)
         if seconds <= limit_s and not costs.step_times.separates_ties(counts):
-            is_known = blocks == len(memory.task.model.blocks)
-            if memory.is_ample(candidate) or (is_known and (memory.load(candidate, counts) or 1.0) <= MAX_LOAD):
-                best, limit_s = name, seconds / MIN_GAIN
+            fits = memory.is_ample(candidate)
+            if not fits and blocks == len(memory.task.model.blocks):  # else `counts` are of other blocks
+                load = memory.load(candidate, counts) or 1.0  # an unknown load counts as full
+                fits = load <= MAX_LOAD
+            if fits:
+                best = name
+                limit_s = seconds / MIN_GAIN
     return best

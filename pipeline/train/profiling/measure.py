@@ -70,8 +70,10 @@ SIZES = tuple(4**power for power in range(13))  # bytes: 1, 4, 16, ... 16 MiB
 LONG_S = 1.0  # no larger message is tried after one that takes this long
 REPEATS = 5
 BUCKETS = 8  # of the gradients whose all-reduce is timed
-PASSES, PROFILE_S = 5, 20.0  # passes for a profile, and the seconds after which no further one begins
-QUICK_PASSES, QUICK_S = 3, 3.0  # the same for a partition without a profile
+PASSES = 5  # for a profile
+PROFILE_S = 20.0  # after this long, no further pass begins
+QUICK_PASSES = 3  # for a partition without a profile
+QUICK_S = 3.0
 RoundTrip = Callable[[int], float]  # bytes there, one back -> seconds
 
 
@@ -95,25 +97,28 @@ def measure(settings: Settings, task: Task, collectives: Collectives) -> None:
     places = [(device.host, device.name) for device in rank_devices]
     _warn_of_unmeasured_gpus(world, places, collectives)
     groups = [concurrent_ranks(places, [rank], slots) for ranks in rounds(places) for rank in ranks]
-    mine: list[DeviceCosts] = []
+    local_passes: list[DeviceCosts] = []
     for ranks in rounds(places):
         if world.rank in concurrent_ranks(places, ranks, slots):
-            mine = device_passes(settings, task, world.device, world.host)
+            local_passes = device_passes(settings, task, world.device, world.host)
         collectives.barrier()
-    sharing = [ranks for ranks in groups if len(ranks) > 1]
-    rate = _allreduce_bandwidth(sharing, world, shared_memory=not settings.no_shared_memory) if sharing else None
+    concurrent_groups = [ranks for ranks in groups if len(ranks) > 1]
+    rate = None
+    if concurrent_groups:
+        rate = _allreduce_bandwidth(concurrent_groups, world, shared_memory=not settings.no_shared_memory)
     links = _links([host for host, _ in places], world.rank)
     gathered = collectives.gather_to_zero(
-        {"passes": list(map(device_values, mine)), "rate": rate, "links": list(map(link_values, links))}
+        {"passes": list(map(device_values, local_passes)), "rate": rate, "links": list(map(link_values, links))}
     )
     if gathered is not None:
-        passes = [list(map(device_of, each["passes"])) for each in gathered]
+        passes = [list(map(device_of, report["passes"])) for report in gathered]
         devices = [
             combine_measurements([passes[rank] for rank in ranks], reduce_bytes_per_s=gathered[ranks[0]]["rate"])
             for ranks in sorted(groups)
         ]
         devices = [with_gpu_indices(device, rank_devices) for device in devices]
-        profile = profile_of(devices, [link_of(link) for each in gathered for link in each["links"]])
+        all_links = [link_of(link) for report in gathered for link in report["links"]]
+        profile = profile_of(devices, all_links)
         save_profile(path, profile)
         logger.info(format_profile(profile))
         logger.info(f"profile written to {path}")
@@ -130,7 +135,8 @@ def _warn_of_unmeasured_gpus(world: World, places: Sequence[tuple[str, str]], co
         warning = (
             f"warning: the {missing} of {world.host} is not measured; to plan for it, give all {gpus} GPUs a worker"
         )
-    if (warning := collectives.first_problem(warning)) is not None:
+    warning = collectives.first_problem(warning)
+    if warning is not None:
         logger.warning(warning)
 
 
@@ -145,10 +151,10 @@ def device_passes(settings: Settings, task: Task, device: torch.device, host: st
     passes = measure_passes(lambda number: once(kernels=number == 0), clock=perf_counter, most=PASSES, for_s=PROFILE_S)
     conditions = conditions_of(task.model, batch=microbatch_size(settings), device=device, autocast=AMP[settings.amp])
     dtypes = tuple(str(tensor.dtype).removeprefix("torch.") for tensor in task.model.example_inputs())
-    optional = {
-        name: getattr(task.train, name, None) for name in ("num_classes", "vocab_size", "places")
-    }  # all optional
-    tied = tied_size(task.model) if settings.task == FIT or isinstance(task.model, CutModel) else None
+    optional = {name: getattr(task.train, name, None) for name in ("num_classes", "vocab_size", "places")}
+    tied = None
+    if settings.task == FIT or isinstance(task.model, CutModel):
+        tied = tied_size(task.model)
     data = ProfiledData(
         dtypes,
         **{name: int(value) for name, value in optional.items() if value is not None},
@@ -164,28 +170,37 @@ def combine_measurements(workers: Sequence[Sequence[DeviceCosts]], *, reduce_byt
     Args:
         reduce_bytes_per_s: the all-reduce bandwidth among them; None for a single worker.
     """
-    passes = [[each.costs for each in worker] for worker in workers]
-    cores = (
-        None
-        if reduce_bytes_per_s is None
-        else SharedCores(min(relative_spread(passes), MAX_SPREAD), reduce_bytes_per_s)
-    )
-    return replace(workers[0][0], costs=average_passes([costs for each in passes for costs in each]), cores=cores)
+    passes_by_worker = [[measurement.costs for measurement in worker] for worker in workers]
+    cores = None
+    if reduce_bytes_per_s is not None:
+        spread = min(relative_spread(passes_by_worker), MAX_SPREAD)
+        cores = SharedCores(spread, reduce_bytes_per_s)
+    all_passes = [costs for passes in passes_by_worker for costs in passes]
+    return replace(workers[0][0], costs=average_passes(all_passes), cores=cores)
 
 
 def quick_block_costs(settings: Settings, task: Task, device: torch.device) -> tuple[BlockCost, ...]:
     """Measure the blocks briefly, since a job is waiting for its partition."""
     once = _one_pass(settings, task, device)
-    return average_passes(measure_passes(lambda number: once(), clock=perf_counter, most=QUICK_PASSES, for_s=QUICK_S))
+    passes = measure_passes(lambda number: once(), clock=perf_counter, most=QUICK_PASSES, for_s=QUICK_S)
+    return average_passes(passes)
 
 
 def _one_pass(settings: Settings, task: Task, device: torch.device) -> Callable[..., list[BlockCost]]:
     """Return a function that profiles all blocks once; measuring their sizes warms them up."""
-    batch, optimizer = microbatch_size(settings), make_optimizer_factory(settings, task.model)
+    batch = microbatch_size(settings)
+    optimizer = make_optimizer_factory(settings, task.model)
     once = partial(
-        profile_blocks, task.model, batch=batch, device=device, clock=perf_counter, repeats=3, warmup=0,
-        autocast=AMP[settings.amp], loss=task.first_loss(batch, device),
-    )  # fmt: skip
+        profile_blocks,
+        task.model,
+        batch=batch,
+        device=device,
+        clock=perf_counter,
+        repeats=3,
+        warmup=0,
+        autocast=AMP[settings.amp],
+        loss=task.first_loss(batch, device),
+    )
     if optimizer is GradientStash:  # servers make the updates
         return once
     return partial(once, make_step=lambda parameters: build_optimizer(optimizer, parameters).step)
@@ -197,13 +212,16 @@ def rounds(places: Sequence[tuple[str, str]]) -> list[list[int]]:
     >>> rounds([("w0", "cpu"), ("w0", "cpu"), ("w0", "card"), ("w1", "cpu")])
     [[0, 3], [2]]
     """
-    found: list[list[int]] = []
+    ranks_by_round: list[list[int]] = []
     for rank, (host, device) in enumerate(places):
-        if (host, device) not in places[:rank]:
-            turn = len({other for where, other in places[:rank] if where == host})
-            found += [[]] if turn == len(found) else []
-            found[turn].append(rank)
-    return found
+        earlier_kinds = {kind for other_host, kind in places[:rank] if other_host == host}
+        if device in earlier_kinds:
+            continue
+        round_index = len(earlier_kinds)
+        if round_index == len(ranks_by_round):
+            ranks_by_round.append([])
+        ranks_by_round[round_index].append(rank)
+    return ranks_by_round
 
 
 def concurrent_ranks(places: Sequence[tuple[str, str]], ranks: Sequence[int], slots: Mapping[str, int]) -> list[int]:
@@ -214,11 +232,15 @@ def concurrent_ranks(places: Sequence[tuple[str, str]], ranks: Sequence[int], sl
     >>> concurrent_ranks([("w0", "cpu"), ("w0", "cpu"), ("w0", "cpu"), ("w0", "card"), ("w0", "card")], [0], {"w0": 2})
     [0, 1]
     """
-    found = []
+    measuring = []
     for rank in ranks:
-        same_device = [other for other, place in enumerate(places) if place == places[rank]]
-        found += same_device[: slots[places[rank][0]]] if places[rank][1] == "cpu" else [rank]
-    return found
+        host, device = places[rank]
+        if device == "cpu":
+            cpu_ranks = [other for other, place in enumerate(places) if place == places[rank]]
+            measuring += cpu_ranks[: slots[host]]
+        else:
+            measuring.append(rank)
+    return measuring
 
 
 def link_cost(source: str, target: str, round_trip: RoundTrip, *, sizes: Sequence[int] = SIZES) -> LinkCost:
@@ -233,8 +255,9 @@ def link_cost(source: str, target: str, round_trip: RoundTrip, *, sizes: Sequenc
         times[size] = median(round_trip(size) for _ in range(REPEATS))
         if times[size] > LONG_S:
             break
-    back_s = times[sizes[0]] / 2
-    return LinkCost(source, target, tuple(times), tuple(max(seconds - back_s, back_s) for seconds in times.values()))
+    latency_s = times[sizes[0]] / 2
+    one_way_s = tuple(max(seconds - latency_s, latency_s) for seconds in times.values())
+    return LinkCost(source, target, tuple(times), one_way_s)
 
 
 def format_profile(profile: Profile) -> str:
@@ -244,7 +267,8 @@ def format_profile(profile: Profile) -> str:
         parts.append(f"{device.conditions.device} on {device.host or 'this host'}:")
         parts.append(block_table(device.costs))
         if device.cores is not None:
-            spread, rate = device.cores.spread, device.cores.reduce_bytes_per_s
+            spread = device.cores.spread
+            rate = device.cores.reduce_bytes_per_s
             parts.append(f"concurrent workers differ in speed by {spread:.0%}, and all-reduce {rate / 1e6:.4g} MB/s")
     for link in profile.links:
         rate = link.sizes[-1] / link.seconds[-1]
@@ -258,41 +282,48 @@ def _all_gather(value: Any, collectives: Collectives) -> list[Any]:
 
 def _allreduce_bandwidth(rank_groups: Sequence[Sequence[int]], world: World, *, shared_memory: bool) -> float | None:
     """Return the bytes per second that this rank sends in all-reduces with its group, if any; a collective."""
-    groups = {rank: group for ranks in rank_groups for group in [world.group(ranks)] for rank in ranks}
-    first = next((ranks[0] for ranks in rank_groups if world.rank in ranks), world.rank)
-    rendezvous = HostRendezvous.of(world, stage=first, enabled=shared_memory)
+    groups = {}
+    for ranks in rank_groups:
+        group = world.group(ranks)  # all ranks take part in creating each group
+        for rank in ranks:
+            groups[rank] = group
+    first_rank = next((ranks[0] for ranks in rank_groups if world.rank in ranks), world.rank)
+    rendezvous = HostRendezvous.of(world, stage=first_rank, enabled=shared_memory)
     if world.rank not in groups:
         rendezvous.connect([], Timeout(world.timeout_s, "no replicas"))
         return None
     buckets = [torch.zeros(DEFAULT_BUCKET_BYTES // 4) for _ in range(BUCKETS)]
     weights = Weights([("", torch.nn.ParameterList(buckets))])
-    reducer, rates = GradientReducer(weights, groups[world.rank], timeout_s=world.timeout_s, rendezvous=rendezvous), []
+    reducer = GradientReducer(weights, groups[world.rank], timeout_s=world.timeout_s, rendezvous=rendezvous)
+    rates = []
     for _ in range(1 + REPEATS):
         weights.gradients[:] = buckets
-        start, before = perf_counter(), reducer.bytes_sent
+        start = perf_counter()
+        sent_before = reducer.bytes_sent
         reducer.open()
         reducer.finish()
-        rates.append((reducer.bytes_sent - before) / (perf_counter() - start))
+        rates.append((reducer.bytes_sent - sent_before) / (perf_counter() - start))
     reducer.close()
-    return median(rates[1:])
+    return median(rates[1:])  # the first one warms up
 
 
 def _links(hosts: Sequence[str], rank: int) -> list[LinkCost]:
     """Measure the links from this host, if this is its first rank; all ranks visit the links in the same order."""
-    first = {host: hosts.index(host) for host in hosts}
-    found = []
-    for source, target in permutations(first, 2):
-        if rank == first[source]:
-            found.append(link_cost(source, target, partial(_round_trip, to=first[target])))
-            dist.send(torch.tensor([0]), first[target])
-        elif rank == first[target]:
-            _echo(first[source])
-    return found
+    first_rank = {host: hosts.index(host) for host in hosts}
+    links = []
+    for source, target in permutations(first_rank, 2):
+        if rank == first_rank[source]:
+            links.append(link_cost(source, target, partial(_round_trip, to=first_rank[target])))
+            dist.send(torch.tensor([0]), first_rank[target])  # ends its `_echo`
+        elif rank == first_rank[target]:
+            _echo(first_rank[source])
+    return links
 
 
 def _round_trip(size: int, *, to: int) -> float:
     """Return the seconds for sending `size` bytes, announced beforehand, and receiving the reply."""
-    message, reply = torch.zeros(size, dtype=torch.uint8), torch.zeros(1, dtype=torch.uint8)
+    message = torch.zeros(size, dtype=torch.uint8)
+    reply = torch.zeros(1, dtype=torch.uint8)
     dist.send(torch.tensor([size]), to)
     dist.recv(reply, to)  # the receiver is ready
     start = perf_counter()
@@ -303,7 +334,8 @@ def _round_trip(size: int, *, to: int) -> float:
 
 def _echo(source: int) -> None:
     """Reply to the messages of `_round_trip` until a size of 0 is announced."""
-    size, reply = torch.tensor([0]), torch.zeros(1, dtype=torch.uint8)
+    size = torch.tensor([0])
+    reply = torch.zeros(1, dtype=torch.uint8)
     dist.recv(size, source)
     while int(size):
         message = torch.empty(int(size), dtype=torch.uint8)

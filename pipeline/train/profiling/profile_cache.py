@@ -27,7 +27,10 @@ class ProfileCache:
 
     def __init__(self, settings: Settings, task: Task, device: torch.device) -> None:
         self.path = Path(settings.profile) if settings.profile else None
-        self._settings, self._task, self.model, self._device = settings, task, task.model, device
+        self._settings = settings
+        self._task = task
+        self.model = task.model
+        self._device = device
         self._profile: Profile | None = None
         self.quick: Profile | None = None
         self.devices = DeviceSurvey(task.model, settings.amp)
@@ -35,7 +38,9 @@ class ProfileCache:
     def costs(self) -> tuple[BlockCost, ...] | None:
         """Return the cost of every block, or None if the file is missing or has whole levels; raises as `read`."""
         profile = self.read()
-        return None if profile is None or self.model is not self._task.model else profile.costs
+        if profile is None or self.model is not self._task.model:
+            return None
+        return profile.costs
 
     def read(self) -> Profile | None:
         """Return the profile with this device first, or None while the file does not exist.
@@ -44,7 +49,8 @@ class ProfileCache:
             UserError: the file is not a profile, or is one of another model or configuration.
         """
         if self._profile is None and self.path is not None and self.path.exists():
-            batch, autocast = microbatch_size(self._settings), AMP[self._settings.amp]
+            batch = microbatch_size(self._settings)
+            autocast = AMP[self._settings.amp]
             load = partial(load_profile, self.path, batch=batch, device=self._device, autocast=autocast)
             try:
                 self._profile = load(self.model)
@@ -52,5 +58,6 @@ class ProfileCache:
                 coarse = self.model.with_whole_levels() if isinstance(self.model, CutModel) else None
                 if coarse is None:
                     raise
-                self._profile, self.model = load(coarse), coarse
+                self._profile = load(coarse)
+                self.model = coarse
         return self._profile
