@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -52,50 +53,60 @@ def make_task(
     """
     if not isinstance(model, nn.Module | LayeredModel):
         raise UserError(f"the model is a {type(model).__name__}; expected a torch.nn.Module or a LayeredModel")
-    sets, evaluation = named_sets(val, data), evaluation or Evaluation()
+    val_sets = named_sets(val, data)
+    evaluation = evaluation or Evaluation()
     if isinstance(model, LayeredModel) and not isinstance(model, CutModel):
         if count is not None or collate is not None or example is not None:
             raise UserError(
                 "count=, collate= and example= need an nn.Module; hand-written blocks take (input, label) samples"
             )
-        return _task_of_blocks(model, data, sets, test, evaluation, loss, settings.seed)
+        return _task_of_blocks(model, data, val_sets, test, evaluation, loss, settings.seed)
     if isinstance(model, CutModel):
         if example is not None or (loss is not None and loss is not model.recipe.loss):
             given = "loss=" if example is None else "example="
             raise UserError(f"{given} was given with a model that is cut already; give it to heturun.cut")
         loss = None if model.recipe.loss is default_loss else model.recipe.loss
-    module = model.recipe.template if isinstance(model, CutModel) else model
-    stored = None if isinstance(model, CutModel) else prepare_for_trials(model, settings)
+        module = model.recipe.template
+        stored = None
+    else:
+        module = model
+        stored = prepare_for_trials(model, settings)
+    held_out = {_called(name): dataset for name, dataset in val_sets.items()}
+    held_out["test"] = test
     prepared = prepare_data(
         module,
         data,
-        held_out={**{_called(name): each for name, each in sets.items()}, "test": test},
+        held_out=held_out,
         loss=loss,
         count=count,
         collate=collate,
         label_names=evaluation.label_names,
         seed=settings.seed,
-        microbatch_size=-(-settings.batch_size // settings.num_microbatches),
+        microbatch_size=math.ceil(settings.batch_size / settings.num_microbatches),
         example=model.recipe.batches if isinstance(model, CutModel) else example,
         conditions=trial_conditions(settings, world),
     )
-    held_out = _held_out(prepared, sets, evaluation)
+    val_splits, test_split = _held_out(prepared, val_sets, evaluation)
     if isinstance(model, CutModel):
-        recipe, blocks = model.recipe, replace(model, sample=prepared.batches.sample)
-        recipe.in_place, recipe.checks = not world.identity.threads, recipe.checks and check
+        blocks = replace(model, sample=prepared.batches.sample)
+        recipe = model.recipe
+        recipe.in_place = not world.identity.threads
+        recipe.checks = recipe.checks and check
         recipe.conditions = replace(trial_conditions(settings, world), keeps=recipe.conditions.keeps)
     else:
-        evaluates = test is not None or (val is not None and (settings.validate_every > 0 or settings.evaluate))
+        validates = val is not None and (settings.validate_every > 0 or settings.evaluate)
+        evaluates = test is not None or validates
         blocks = cut_for_run(
             model, prepared.batches, settings, world, loss=loss, evaluates=evaluates, check=check, stored=stored
         )
     criterion = WeightedMean(blocks.recipe.plan.metrics, uneven=prepared.uneven)
     task = Task(model=blocks, criterion=criterion, train=prepared.split(prepared.train), val=None)
     task = replace(task, needs_single_samples=prepared.needs_single_samples, has_count=prepared.count is not None)
-    return _with_evaluation(task, evaluation, *held_out)
+    return _with_evaluation(task, evaluation, val_splits, test_split)
 
 
 def _called(name: str) -> str:
+    """Return what messages call the validation set of this name."""
     return f"val[{name!r}]" if name else "val"
 
 
@@ -104,14 +115,18 @@ def _held_out(data: UserData, names: Iterable[str], given: Evaluation) -> tuple[
     split = partial(validation_split, data, given=given, remedy="give data without labels as test=")
     splits = {name: split(data.held_out[_called(name)], called=_called(name)) for name in names}
     test = data.held_out.get("test")
-    return splits, None if test is None else output_split(data, test, given.label_names)
+    if test is None:
+        return splits, None
+    return splits, output_split(data, test, given.label_names)
 
 
 def _with_evaluation(task: Task, given: Evaluation, splits: dict[str, Split], test: Split | None) -> Task:
     if not splits and test is None and given.compute_metrics is not None:
         raise UserError("compute_metrics= was given, but no data to compute them on; give val= or test=")
-    evaluation = replace(given, named={} if "" in splits else splits, test=test)
-    return replace(task, val=next(iter(splits.values()), None), evaluation=evaluation)
+    named_splits = {} if "" in splits else splits  # a single set has no name
+    evaluation = replace(given, named=named_splits, test=test)
+    first_split = next(iter(splits.values()), None)
+    return replace(task, val=first_split, evaluation=evaluation)
 
 
 def _task_of_blocks(
@@ -124,8 +139,9 @@ def _task_of_blocks(
         )
     train = _pairs(data, seed, TRAIN)
     task = Task(model=model, criterion=loss or Classification(ignore_index=IGNORE_INDEX), train=train, val=None)
-    splits = {name: _pairs(each, seed, VALIDATION) for name, each in sets.items()}
-    return _with_evaluation(task, given, splits, None if test is None else _pairs(test, seed, VALIDATION))
+    val_splits = {name: _pairs(dataset, seed, VALIDATION) for name, dataset in sets.items()}
+    test_split = None if test is None else _pairs(test, seed, VALIDATION)
+    return _with_evaluation(task, given, val_splits, test_split)
 
 
 def _pairs(data: Any, seed: int, split: int) -> Split:
@@ -133,7 +149,8 @@ def _pairs(data: Any, seed: int, split: int) -> Split:
         return data
     data = held_out_samples(unwrap_loader(data, name="val"), seed)
     is_indexed = hasattr(data, "__len__") and hasattr(data, "__getitem__") and len(data) > 0
-    if not (is_indexed and isinstance(first := data[0], tuple | list) and len(first) == 2):
+    first_sample = data[0] if is_indexed else None
+    if not isinstance(first_sample, tuple | list) or len(first_sample) != 2:
         raise UserError(
             "hand-written blocks need a map-style data set of (input, label) samples; for other data, give an nn.Module"
         )

@@ -67,7 +67,10 @@ def _first_block_of_head(matched: Match, model: LayeredModel, blocks: Mapping[st
     last = max(blocks.values())
     if all(blocks[name] != last for name in (*matched.missing, *matched.other_size)):
         return last
-    return 1 + max((blocks[name] for name in matched.found if blocks[name] < last), default=last - 1)
+    earlier_fitting = [blocks[name] for name in matched.found if blocks[name] < last]
+    if not earlier_fitting:
+        return last
+    return max(earlier_fitting) + 1
 
 
 def check_initial_weights(model: LayeredModel, source: Source, *, partial: bool) -> tuple[Stored, str]:
@@ -93,7 +96,8 @@ def check_initial_weights(model: LayeredModel, source: Source, *, partial: bool)
         "of another size": [name for name in matched.other_size if not partial or name in body],
         "superfluous": [] if may_skip and matched.found else matched.superfluous,
     }
-    if phrases := _listed(problems):
+    phrases = _listed(problems)
+    if phrases:
         first_shapes = list(matched.other_size.values())[:1]
         if partial or body:
             phrases += first_shapes
@@ -103,7 +107,8 @@ def check_initial_weights(model: LayeredModel, source: Source, *, partial: bool)
             phrases.append("--init-partial leaves heads out")
         raise UserError(f"--init {source.where} does not fit {model.name}: {'; '.join(phrases)}")
     for copies in _stored_ties(state, matched).values():
-        if difference := _tie_difference(copies, model.name):
+        difference = _tie_difference(copies, model.name)
+        if difference:
             raise UserError(f"--init {source.where}: {difference}; give --untied, or untie them in a model of your own")
     return _without_wrappers(state, matched.found), _describe(matched, source, left_out="of a fresh head")
 
@@ -189,7 +194,8 @@ def _compared_when_read(copies: list[StoredTensor], model_name: str) -> StoredTe
     """Return the first copy of a tied parameter; only a stage that reads it compares it with the others."""
 
     def read(name: str) -> Tensor:
-        if difference := _tie_difference(copies, model_name):
+        difference = _tie_difference(copies, model_name)
+        if difference:
             logger.warning(f"warning: in init=, {difference}, and takes the first; untie them to keep both")
         return copies[0].read(name)
 
@@ -230,10 +236,12 @@ def load_initial_weights(
     with GENERATOR_LOCK:
         derived.update()
     if stage is not None:
-        stage.restore({f"model.{name}": each.value() for name, each in stored.items() if f"model.{name}" in homes})
+        stage.restore({f"model.{name}": reader.value() for name, reader in stored.items() if f"model.{name}" in homes})
         frozen = {name for name, _, parameter in parameter_refs(modules) if not parameter.requires_grad}
         frozen |= {tie.owner_name for tie in stage.ties if tie.frozen}
-        stage.origins.loaded |= {name: each for name, each in loaded.items() if name in frozen and each.origin.source}
+        for name, record in loaded.items():
+            if name in frozen and record.origin.source:
+                stage.origins.loaded[name] = record
     return line
 
 
