@@ -1,6 +1,6 @@
 """`heturun plan`: search for the fastest layout, partition, schedule and synchroniser.
 
-devices, profiles ─► planning problem ─► search ─► simulate the best ─► table, device list, command
+devices, profiles ─► planning problem ─► search, packing ─► simulate the best ─► table, device list, command
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from pipeline.planning.batch_sizes import proposals_with_batch_sizes
 from pipeline.planning.device_types import CPU, describe_guesses, kinds_of
 from pipeline.planning.formatting import SimulatedPlan, device_list, left_out, options_of, reason, table, without
 from pipeline.planning.interleaving import interleaved, with_one_stage_per_worker
-from pipeline.planning.layout_time import LayoutTimes
+from pipeline.planning.layout_time import LayoutTimes, with_predicted_speed
 from pipeline.planning.packing import MAX_PACKED, packed_proposal
-from pipeline.planning.problem import Problem, Proposal, Strategy
+from pipeline.planning.problem import MIN_GAIN, Problem, Proposal, Strategy
 from pipeline.planning.search import search
 from pipeline.schedules.config import DEFAULT_MICROBATCHES
 from pipeline.schedules.orders import V_VERSIONS, schedule_of
@@ -86,7 +86,7 @@ def propose(
     fits = partial(_fits, settings, problem, speed_between)
     found, completed = _proposals(settings, problem, fits), partial(_completed, settings, problem.devices)
     found[1:1] = slow_link_proposals(settings, problem, given_flags(argv), completed)
-    if not (found := list(filter(fits, found))):
+    if not found:
         copies = f" {problem.min_pipelines} times" * (problem.min_pipelines > 1)
         raise UserError(
             f"the model does not fit into these devices' memory{copies}, with any partition; give a smaller "
@@ -141,7 +141,21 @@ def _usable(strategies: tuple[Strategy, ...], script: str | Path, *, threads: bo
 
 
 def _proposals(settings: Settings, problem: Problem, fits: Callable[[Proposal], bool]) -> list[Proposal]:
-    """Return the plans that are worth simulating: the best with the fewest approximations, then the most promising."""
+    """Return the plans that are worth simulating: the best with the fewest approximations, then the fastest."""
+
+    def predicted(layouts: Sequence[Proposal]) -> list[Proposal]:
+        fitting = filter(fits, _with_v_versions(problem, layouts, fits))
+        return [with_predicted_speed(problem, proposal) for proposal in fitting]
+
+    rectangles = predicted(_rectangles(settings, problem, fits))
+    packed = predicted(_packed(problem, rectangles))
+    ranked = sorted(dict.fromkeys(rectangles + packed), key=lambda proposal: -proposal.batches_per_s)
+    first = min(ranked, key=lambda proposal: proposal.approximations, default=None)
+    return sorted(ranked, key=lambda proposal: proposal is not first)
+
+
+def _rectangles(settings: Settings, problem: Problem, fits: Callable[[Proposal], bool]) -> list[Proposal]:
+    """Return the search's plans, whose pipelines have one depth and partition, the most promising first."""
     stages_per_worker = settings.num_stages_per_worker
     if stages_per_worker > problem.num_blocks:
         raise UserError(
@@ -158,22 +172,26 @@ def _proposals(settings: Settings, problem: Problem, fits: Callable[[Proposal], 
         found += [each for each in more if (each.strategy, each.num_stages) not in known]
     if found and settings.partition_data == "random" and not _reads_in_order(settings):
         found += proposals_with_batch_sizes(searched, settings.batch_size)
-    found += _packed(replace(problem, strategies=strategies), found)
     found.sort(key=lambda proposal: -proposal.batches_per_s)
-    found = [interleaved(problem, proposal, stages_per_worker, fits) for proposal in found]
-    found = list(_with_v_versions(problem, found, fits))
-    first = min(found, key=lambda proposal: proposal.approximations, default=None)
-    return sorted(found, key=lambda proposal: proposal is not first)
+    return [interleaved(problem, proposal, stages_per_worker, fits) for proposal in found]
 
 
 def _packed(problem: Problem, rectangles: Sequence[Proposal]) -> list[Proposal]:
-    """Return the best plans with unequal pipelines or shares that may be faster than the rectangles of their kind."""
+    """Return the best plans of the packing that --replan uses, if they are unequal or beat the searched rectangles."""
     if not 1 < len(problem.devices) <= MAX_PACKED:
         return []
-    strategies = (each for each in problem.strategies if each.packs or (each.allows_shares and each.parts))
-    found = [packed_proposal(problem, each) for each in strategies if each.stages_per_worker == 1]
-    new = (each for each in found if each is not None and (each.unequal or not rectangles))
-    return sorted(new, key=lambda each: -each.batches_per_s / each.needed_gain)[:SHOWN]
+    proposals = []
+    for strategy in problem.strategies:
+        may_differ = strategy.packs or (strategy.allows_shares and strategy.parts)
+        if not may_differ or strategy.stages_per_worker > 1:
+            continue
+        packed = packed_proposal(problem, strategy)
+        if packed is None:
+            continue
+        rival_speeds = [rival.batches_per_s for rival in rectangles if rival.approximations <= packed.approximations]
+        if packed.unequal or packed.batches_per_s > MIN_GAIN * max(rival_speeds, default=0.0):
+            proposals.append(packed)
+    return sorted(proposals, key=lambda proposal: -proposal.batches_per_s / proposal.needed_gain)[:SHOWN]
 
 
 def _with_v_versions(

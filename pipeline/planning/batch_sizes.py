@@ -11,7 +11,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from pipeline.models.partition import stage_ranges
-from pipeline.planning.layout_time import with_predicted_speed
 from pipeline.planning.problem import Problem, Proposal
 from pipeline.planning.search import search
 
@@ -24,12 +23,8 @@ def proposals_with_batch_sizes(problem: Problem, batch_size: int) -> list[Propos
     strategies = tuple(replace(each, shared=False) for each in problem.strategies if each.synchroniser == "allreduce")
     if not strategies or len(problem.kinds) == 1:
         return []
-    proposals = []
-    for rectangle in search(replace(problem, strategies=strategies), kept=KEPT):
-        sized = _with_batch_sizes(problem, with_predicted_speed(problem, rectangle), batch_size)
-        if sized is not None:
-            proposals.append(sized)
-    return proposals
+    found = search(replace(problem, strategies=strategies), kept=KEPT)
+    return [sized for each in found if (sized := _with_batch_sizes(problem, each, batch_size)) is not None]
 
 
 def _with_batch_sizes(problem: Problem, proposal: Proposal, batch_size: int) -> Proposal | None:

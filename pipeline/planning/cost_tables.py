@@ -13,7 +13,6 @@ dynamic programming, which finds partitions; `layout_time.py` combines the same 
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
@@ -201,7 +200,9 @@ class CostTables:
         """Return (i,) seconds in which a micro-batch's input to block i crosses a link that has this many users."""
         source, to = link
         sizes = self.entering if source == to else self._between_hosts
-        return np.maximum(sizes / self.problem.stage_bytes_per_s, _on_line(self.line(source, to), sizes * users))
+        on_link_s = _on_line(self.line(source, to), sizes * users)
+        seconds: Floats = np.maximum(on_link_s, sizes / self.problem.stage_bytes_per_s)
+        return seconds
 
     @cached_property
     def ties(self) -> list[Tie]:
@@ -221,15 +222,6 @@ class CostTables:
         first_s, per_byte_s = self.line(problem.host_of(owner), problem.host_of(borrower))
         one_way_s = max(first_s + per_byte_s * tie.nbytes, tie.nbytes / problem.stage_bytes_per_s)
         return 2 * one_way_s / problem.accumulate
-
-    def all_ties_seconds(self, devices: Sequence[int], ends: Sequence[int]) -> float:
-        """Return the sum of `tie_seconds` for a pipeline, given each stage's device and end."""
-        seconds = 0.0
-        for tie in self.ties:
-            owner = devices[bisect_right(ends, tie.owner)]
-            borrower = devices[bisect_right(ends, tie.borrower)]
-            seconds += self.tie_seconds(tie, owner, borrower)
-        return seconds
 
     def exposed_exchange(
         self,

@@ -10,6 +10,7 @@ micro-batches have the same size.
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
@@ -134,7 +135,10 @@ class LayoutTimes:
             idle_share = (replace(self.strategy, microbatches=share).steps(workers) - share) / (workers - 1)
             others_s = max(0.0, sum(passes_s) - period_s) / self.strategy.stages_per_worker
             fixed_s += idle_share * others_s + 2 * sum(messages_s)
-        fixed_s += self._costs.all_ties_seconds(stage_devices, ends)
+        for tie in self._costs.ties:
+            owner = stage_devices[bisect_right(ends, tie.owner)]
+            borrower = stage_devices[bisect_right(ends, tie.borrower)]
+            fixed_s += self._costs.tie_seconds(tie, owner, borrower)
         return PipelineTime(max(period_s, SHORTEST_S), fixed_s)
 
     def _users(self, pipelines: Pipelines) -> list[tuple[int, ...]]:
@@ -260,8 +264,11 @@ class LayoutTimes:
 
 def with_predicted_speed(problem: Problem, proposal: Proposal) -> Proposal:
     """Return a proposal with the speed of its whole layout, in place of the search's estimate by its slowest stage."""
-    microbatches_per_s = LayoutTimes(problem, proposal.strategy).speed(proposal.pipelines)
-    return replace(proposal, batches_per_s=microbatches_per_s / proposal.strategy.microbatches)
+    strategy = proposal.strategy
+    if proposal.batch_sizes:  # they are sized so that no pipeline waits for another
+        strategy = replace(strategy, shared=False)
+    microbatches_per_s = LayoutTimes(problem, strategy).speed(proposal.pipelines)
+    return replace(proposal, batches_per_s=microbatches_per_s / strategy.microbatches)
 
 
 def _shares_of(total: int, times: Sequence[PipelineTime]) -> list[int]:

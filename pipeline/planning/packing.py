@@ -73,7 +73,7 @@ def merit(times: LayoutTimes, layout: Pipelines) -> float:
 
 def _discounted(speed: float, layout: Pipelines) -> float:
     devices = sum(len(plan.devices) for plan in layout)
-    speed /= devices**DEVICE_COST
+    speed /= float(devices**DEVICE_COST)
     if len({plan.counts for plan in layout}) > 1:
         speed /= MIN_GAIN
     return speed

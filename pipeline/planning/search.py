@@ -8,8 +8,8 @@ A slow device that would hold up others is left out. For up to FEW devices and f
 large clusters the least promising partial plans are dropped and similar devices are treated as equal; with slow links
 the assignment is heuristic.
 
-Speeds here follow from each pipeline's slowest stage, which gives the bounds that prune the search. They only select
-the candidates that `layout_time.py` ranks.
+Speeds here follow from each pipeline's slowest stage, and only select the candidates that `layout_time.py` ranks. They
+leave out tied weights, which cost nothing if a candidate is later given the V placement.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ def even(tables: CostTables, assignment: Assignment) -> Proposal | None:
     """Return the proposal that minimises the slowest stage of all pipelines, or None if the model does not fit."""
     times = tables.stage_times(assignment)
     ends = balanced_partition(times.max(3))
-    return None if ends is None else _proposal(tables, assignment, ends, times)
+    return None if ends is None else _proposal(tables.strategy, assignment, ends, times)
 
 
 def _best_partition(tables: CostTables, assignment: Assignment, *, above: float, max_pairs: int) -> Proposal | None:
@@ -151,7 +151,7 @@ def _best_partition(tables: CostTables, assignment: Assignment, *, above: float,
         np.zeros(0, np.int64), speed=speed, at_most=lambda used, ends: np.full(len(ends), np.inf), above=above,
         max_pairs=max_pairs,
     )  # fmt: skip
-    return None if found is None else _proposal(tables, assignment, found.ends, times)
+    return None if found is None else _proposal(tables.strategy, assignment, found.ends, times)
 
 
 def _rows_of(times: Floats, wanted: NDArray[np.bool_]) -> Options:
@@ -161,15 +161,14 @@ def _rows_of(times: Floats, wanted: NDArray[np.bool_]) -> Options:
     return Options(starts, ends, nothing, np.zeros((len(starts), 0), np.int64), times[starts, ends])
 
 
-def _proposal(tables: CostTables, assignment: Assignment, ends: tuple[int, ...], times: Floats) -> Proposal:
+def _proposal(strategy: Strategy, assignment: Assignment, ends: tuple[int, ...], times: Floats) -> Proposal:
     """Build the proposal of a partition from (stage, i, j, pipeline) times."""
     starts = (0, *ends[:-1])
-    batches_s = times[np.arange(len(ends)), starts, ends].max(0)
-    if tables.ties:
-        batches_s += [tables.all_ties_seconds(devices, ends) for devices in zip(*assignment, strict=True)]
-    speed = len(batches_s) / batches_s.max() if tables.strategy.shared else (1 / batches_s).sum()
-    counts = tuple(end - start for start, end in zip(starts, ends, strict=True))
-    return Proposal(tables.strategy, assignment, counts, float(speed))
+    slowest = times[np.arange(len(ends)), starts, ends].max(0)
+    speed = len(slowest) / slowest.max() if strategy.shared else (1 / slowest).sum()
+    return Proposal(
+        strategy, assignment, tuple(end - start for start, end in zip(starts, ends, strict=True)), float(speed)
+    )
 
 
 class FreeAssignment:

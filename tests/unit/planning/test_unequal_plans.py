@@ -121,12 +121,11 @@ def test_pipelines_between_the_same_hosts_share_the_link():
 
 
 @pytest.mark.parametrize(("frozen", "seconds"), [(False, 2.5 + 2), (True, 2.5)])
-def test_a_tied_weight_costs_the_same_in_every_prediction(frozen, seconds):
+def test_a_tied_weight_costs_the_same_in_a_layout_and_in_its_programs(frozen, seconds):
     """A batch takes five steps of 0.5 s, and the weight a second each way."""
     asked = problem([1.0] * 4, [1.0, 1.0], [SHARED])
     asked = replace(asked, tied=(TiedSize("b0", "b3", 10**9, frozen=frozen),), stage_bytes_per_s=1e9)
     searched = best_partition(asked, SHARED, ((0,), (1,)))
-    assert 1 / searched.batches_per_s == pytest.approx(seconds)
     assert 4 / LayoutTimes(asked, SHARED).speed(searched.pipelines) == pytest.approx(seconds)
     assert StepTimes(asked, SHARED, searched.assignment).seconds(searched.counts) == pytest.approx(seconds)
 
@@ -137,6 +136,22 @@ def test_plan_ranks_a_searched_rectangle_by_the_time_of_its_whole_layout():
     proposals = _proposals(settings_of("train_resnet.py", []), asked, lambda proposal: True)
     (two_stages,) = (proposal for proposal in proposals if proposal.num_stages == 2)
     assert 1 / two_stages.batches_per_s == pytest.approx(6.5)
+
+
+def test_a_costly_tie_does_not_rule_out_the_layout_whose_v_placement_avoids_it():
+    """The tied weight takes 10 s between the two hosts, and so does each block of a replica."""
+    v_shaped = replace(SHARED, schedule="1f1b-v", stages_per_worker=2)
+    asked = problem([1.0] * 8, [1.0] * 4, [SHARED, v_shaped], hosts=2)
+    blocks = tuple(replace(block, parameter_bytes=10**10) for block in asked.kinds[0].costs[4])
+    asked = replace(
+        asked,
+        kinds=(replace(asked.kinds[0], costs={4: blocks}),),
+        tied=(TiedSize("b0", "b7", 10**10),),
+        message_s=lambda source, to, size: 0.0 if source == to else size / 1e9,
+    )
+    best = _proposals(settings_of("train_resnet.py", []), asked, lambda proposal: True)[0]
+    assert best.strategy == v_shaped
+    assert len(best.devices) == 4
 
 
 # --- simulate
