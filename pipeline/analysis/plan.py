@@ -18,6 +18,8 @@ from typing import Any
 from pipeline.analysis.simulate import build_job, given_flags, link_speed, may_use_nccl, settings_of, worker_memories
 from pipeline.analysis.slow_links import has_chosen_sync, slow_link_proposals
 from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, input_bytes, stage_seconds
+from pipeline.core.options.flags import option
+from pipeline.core.plugins import is_plugin
 from pipeline.core.training_script import find_training_script
 from pipeline.errors import UserError, attempt
 from pipeline.models.partition import stage_ranges
@@ -40,9 +42,12 @@ from pipeline.simulation.perf.job import TimedJob
 from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.simulation.perf.prediction import predict_job
 from pipeline.stage.memory_estimate import WorkerMemory
+from pipeline.sync import make_synchroniser
 from pipeline.sync.config import ReplicaConfig
+from pipeline.sync.protocol import is_asynchronous
+from pipeline.sync.registry import ASYNCHRONOUS, FOR_TRAINER, SWITCHES
 from pipeline.train.emulated import emulated_block_costs
-from pipeline.train.layout_costs import ASYNCHRONOUS_SYNCS, strategy_of
+from pipeline.train.layout_costs import strategy_of
 from pipeline.train.profiling.memory_check import memory_table
 from pipeline.train.profiling.memory_model import named_optimizer_state, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
@@ -131,7 +136,7 @@ def _usable(strategies: tuple[Strategy, ...], script: str | Path, *, threads: bo
     found = find_training_script([str(script)], Path())
     if found is None or not found.uses_trainer:
         return strategies
-    in_step = (each for each in strategies if each.synchroniser in ("allreduce", "local_sgd"))
+    in_step = (each for each in strategies if each.synchroniser in FOR_TRAINER)
     if usable := tuple(each for each in in_step if each.definition.flushes):
         return usable
     raise UserError(
@@ -224,7 +229,7 @@ def _reads_in_order(settings: Settings) -> bool:
 
 def _switches(settings: ReplicaConfig) -> tuple[str, ...]:
     """Return the shorthand flags for --sync, which the plan's explicit --sync replaces."""
-    return ("--preduce", "--adpsgd", "--local-sgd") if settings.sync is None else ()
+    return tuple(map(option, SWITCHES)) if settings.sync is None else ()
 
 
 def build_problem(
@@ -279,7 +284,7 @@ def _strategies(settings: Settings, argv: Sequence[str], measured: set[int]) -> 
         {settings.microbatches} if settings.microbatches else splits or {min(DEFAULT_MICROBATCHES, settings.batch_size)}
     )
     return tuple(
-        Strategy(schedule, number, sync, sync not in ASYNCHRONOUS_SYNCS, min_stages=2 if schedule in deep else 1)
+        Strategy(schedule, number, sync, sync not in ASYNCHRONOUS, min_stages=2 if schedule in deep else 1)
         for schedule in schedules
         for number in (sorted(filter(None, parts)) if schedule_of(schedule).splits_batches else [1])
         for sync in syncs
@@ -291,23 +296,26 @@ def _completed(settings: Settings, devices: Sequence[tuple[Device, int]], strate
     chosen = attempt(lambda: _with_strategy(settings, strategy))
     if isinstance(chosen, UserError):
         return None
-    found, on_gpu = strategy_of(chosen), all(device.kind == "gpu" for device, _ in devices)
+    completed = strategy_of(chosen)
+    if is_plugin(chosen.synchroniser):  # it has no entry in the registry
+        completed = replace(completed, shared=not is_asynchronous(make_synchroniser(chosen)))
+    on_gpu = all(device.kind == "gpu" for device, _ in devices)
     return replace(
-        found,
+        completed,
         min_stages=strategy.min_stages,
         options=strategy.options,
         footprint=sync_footprint(chosen, len(devices), moments=num_moments(settings), on_gpu=on_gpu),
-        allows_shares=found.allows_shares and not _reads_in_order(settings),
+        allows_shares=completed.allows_shares and not _reads_in_order(settings),
     )
 
 
 def _with_strategy(settings: Settings, strategy: Strategy) -> Settings:
     """Return the settings of a run with this strategy."""
-    options: dict[str, Any] = dict(strategy.options)
+    options: dict[str, Any] = dict.fromkeys(SWITCHES, False)
+    options.update(strategy.options)
     return replace(
-        settings, pipeline=strategy.schedule, microbatches=strategy.parts, sync=strategy.synchroniser,
-        preduce=False, adpsgd=False, local_sgd=False, **options,
-    )  # fmt: skip
+        settings, pipeline=strategy.schedule, microbatches=strategy.parts, sync=strategy.synchroniser, **options
+    )
 
 
 def rank_proposals(

@@ -14,10 +14,8 @@ from pipeline.planning.links import message_time
 from pipeline.planning.problem import DeviceKind, Problem, Strategy
 from pipeline.settings import Settings
 from pipeline.sync.config import SPARSELOCO_DENSITY
-from pipeline.sync.registry import SECTIONED, SYNCHRONISERS, resolve_local_steps
+from pipeline.sync.registry import ASYNCHRONOUS, OVERLAPPING, SECTIONED, SYNCHRONISERS, WEIGHTED, resolve_local_steps
 
-ASYNCHRONOUS_SYNCS = ("preduce", "adpsgd", "dist_async")  # synchronisers that do not wait for the slowest replica
-OVERLAPPING_SYNCS = ("adpsgd", "osgp", "dist_sync", "dist_async", "hetpipe")  # they send while the replicas compute
 VALUE_BYTES = {"none": 4, "fp16": 2, "bf16": 2, "int8": 1.016}  # by compressor; any other is taken to be like int8
 
 
@@ -29,15 +27,15 @@ def strategy_of(settings: Settings) -> Strategy:
         settings.pipeline,
         settings.num_microbatches,
         name,
-        shared=name not in ASYNCHRONOUS_SYNCS,
+        shared=name not in ASYNCHRONOUS,
         local_steps=resolve_local_steps(name, settings.local_steps) if known is not None and known.local else 1,
         compressed=settings.compressor is not None or (known is not None and known.compresses),
         stages_per_worker=settings.num_stages_per_worker,
-        overlap=int(settings.overlap_sync or name in OVERLAPPING_SYNCS),
-        allows_shares=name in ("allreduce", "local_sgd") and settings.team == 1 and settings.partition_data == "random",
+        overlap=int(settings.overlap_sync or name in OVERLAPPING),
+        allows_shares=name in WEIGHTED and settings.team == 1 and settings.partition_data == "random",
         allows_unequal=name in SECTIONED and settings.team == 1,
     )
-    if name != "local_sgd":
+    if known is None or not known.streams:
         return strategy
     streamed = _streamed_share(settings) if settings.streams else 0.0
     overlap, fragments = settings.overlap_steps or 0, settings.fragments or 1

@@ -14,6 +14,7 @@ from pipeline.core.attempt import current_attempt
 from pipeline.core.options.flags import option
 from pipeline.errors import UserError
 from pipeline.sync.config import selecting_option
+from pipeline.sync.registry import FOR_TRAINER
 
 TESTED_VERSIONS = "5.27"  # of transformers
 RELIED_ON = {  # the methods of Trainer that are overridden or called -> their parameters; "..." allows more
@@ -146,7 +147,7 @@ def check_arguments(args: Any) -> None:
 def check_options(options: Options) -> None:
     """Raise `UserError` if a flag of heturun does not fit the loop of Trainer."""
     synchroniser = options.settings.synchroniser
-    if synchroniser not in ("allreduce", "local_sgd"):
+    if synchroniser not in FOR_TRAINER:
         what = "partial reduce" if synchroniser == "preduce" else synchroniser
         raise UserError(
             f"{selecting_option(synchroniser)}: {what} does not work with heturun.Trainer, whose loop has all "
