@@ -18,6 +18,7 @@ from heturun.launch.events import JobEvent, Published
 from pipeline.core.sections import format_partitions
 from pipeline.models.profile_file import LinkCost
 from pipeline.placement import Device, Placement, of_depths
+from pipeline.planning import state_transfer
 from pipeline.planning.replan import Forecast, Offer, predict, replan
 from pipeline.planning.workload import DEVICE, WORKLOAD, DeviceReport, Layout, Workload
 
@@ -127,6 +128,16 @@ class Replanner:
             for pipeline, share in enumerate(forecast.layout.microbatches)
         ]
         return forecast.samples_per_s * sum(rate for p, rate in enumerate(rates) if p not in lost) / sum(rates)
+
+    def transfer_s(self, launch: Launch, lacking_frozen: Mapping[str, float], lost: Collection[int] = ()) -> float:
+        """Predict the seconds for the state of the running attempt, with `lost` pipelines, to reach `launch`."""
+        if self.workload is None or self.launch.layout is None or launch.layout is None:
+            return 0.0
+        workload = _with_links(Workload.from_json(self.workload), self._links)
+        running = state_transfer.blocks_of_workers(self.launch.placement, self.launch.layout)
+        writer = min(set(range(len(running))) - set(lost), default=0)
+        readers = state_transfer.blocks_of_workers(launch.placement, launch.layout)
+        return state_transfer.transfer_s(workload, running[writer], readers, lacking_frozen)
 
     def proposer(self, members: Sequence[Member], *, afresh: bool = False) -> Callable[[], Launch | None]:
         """Return the slow call that finds the best layout for these hosts, or None if the model does not fit.

@@ -1,19 +1,21 @@
 """Give all ranks the same initial weights, although each has built its own model without a seed.
 
 A static job copies rank 0's. In an elastic job every pipeline copies its first stage's here, which makes tied copies
-equal, and `Replicas.initial_sync` then copies the first pipeline's state. Only tensors that differ are sent.
+equal, and `Replicas.initial_sync` then copies the first pipeline's state. Only tensors that differ are sent,
+and no frozen weights that a snapshot is about to restore: rank 0's may be the ones that are not the job's.
 """
 
 from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from pipeline.checkpointing.snapshots import frozen_to_be_restored
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.world import World
 from pipeline.core.startup import report_progress
@@ -40,8 +42,13 @@ def share_initial_weights(model: LayeredModel, collectives: Collectives) -> None
     source = _source_of(model)
     group = world.pipeline_group() if collectives.is_elastic else dist.group.WORLD
     if group is not None:
-        attached = {f"attached tensor {n}": each.tensor for n, each in enumerate(attached_tensors(source))}
-        _copy_first(_tensors_of(source) | attached, group, world)
+        tensors = _tensors_of(source)
+        restored_ids = {id(tensors[name]) for name in frozen_to_be_restored() & tensors.keys()}
+        for number, attached in enumerate(attached_tensors(source)):
+            tensors[f"attached tensor {number}"] = attached.tensor
+            if id(attached.parameter) in restored_ids:
+                restored_ids.add(id(attached.tensor))
+        _copy_first(tensors, group, world, skipped_ids=restored_ids)
     if collectives.is_elastic:
         _check_same_constants(source, collectives)
 
@@ -72,11 +79,13 @@ def _tensors_of(model: nn.Module) -> dict[str, Tensor]:
     return flattened(found)
 
 
-def _copy_first(tensors: Mapping[str, Tensor], group: dist.ProcessGroup, world: World) -> None:
+def _copy_first(
+    tensors: Mapping[str, Tensor], group: dist.ProcessGroup, world: World, *, skipped_ids: Collection[int]
+) -> None:
     mine = {
         name: [
             f"{tensor.dtype} {tuple(tensor.shape)}",
-            None if tensor.is_meta else _crc(tensor),
+            None if tensor.is_meta or id(tensor) in skipped_ids else _crc(tensor),
         ]
         for name, tensor in tensors.items()
     }
@@ -91,7 +100,7 @@ def _copy_first(tensors: Mapping[str, Tensor], group: dist.ProcessGroup, world: 
                 )
     for name in first:
         checksums = {each[name][1] for each in (first, *others)}
-        if len(checksums) > 1 and None not in checksums:  # a tensor on the meta device is read from `init`
+        if len(checksums) > 1 and None not in checksums:  # else it is read from `init`, or from a snapshot
             value = tensors[name].detach().cpu().contiguous()
             dist.broadcast(as_bytes(value), src=dist.get_global_rank(group, 0), group=group)
             tensors[name].data.copy_(value)

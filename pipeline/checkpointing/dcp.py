@@ -27,7 +27,7 @@ from torch import Tensor
 from torch.distributed.checkpoint import state_dict_loader, state_dict_saver
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
-from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
+from torch.distributed.checkpoint.metadata import Metadata, TensorProperties, TensorStorageMetadata
 
 from pipeline.checkpointing import dcp_metadata
 from pipeline.checkpointing.base_weights import BaseReader
@@ -42,9 +42,11 @@ from pipeline.checkpointing.directory import (
 )
 from pipeline.checkpointing.directory import find_latest as find_latest
 from pipeline.checkpointing.export_metadata import export_metadata
+from pipeline.checkpointing.frozen_weights import restore_frozen
 from pipeline.checkpointing.manifest import Manifest, from_text, to_text
 from pipeline.checkpointing.weight_files import Source
 from pipeline.cluster.json_collectives import gather_values
+from pipeline.cluster.snapshots.frozen import INDEX_SUFFIX, left_out_of
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.io.atomic_write import (
     FileChecksum,
@@ -208,18 +210,32 @@ def read_dtypes(checkpoint: str | Path) -> dict[str, torch.dtype]:
     return {name: item.properties.dtype for name, item in stored.items() if isinstance(item, TensorStorageMetadata)}
 
 
-def load(checkpoint: str | Path, wanted: Mapping[str, Tensor]) -> None:
+def load(checkpoint: str | Path, wanted: Mapping[str, Tensor], *, live: Mapping[str, Tensor] | None = None) -> None:
     """Fill the `wanted` tensors by name, wherever they lie; every rank calls it for itself, no process group needed.
+
+    Args:
+        live: the model's present state, which may have the frozen weights that a snapshot leaves out.
 
     Raises:
         UserError: a name is absent, a shape differs, or a file is absent or damaged; one line names it.
     """
-    _load(Path(checkpoint), _read_metadata(Path(checkpoint)), wanted, set())
+    _load(Path(checkpoint), _read_metadata(Path(checkpoint)), wanted, set(), live)
 
 
-def _load(checkpoint: Path, stored: Metadata, wanted: Mapping[str, Tensor], verified: set[str]) -> None:
+def _load(
+    checkpoint: Path,
+    stored: Metadata,
+    wanted: Mapping[str, Tensor],
+    verified: set[str],
+    live: Mapping[str, Tensor] | None = None,
+) -> None:
     """Fill the `wanted` tensors. Their files are checked unless they are in `verified`, and are added to it."""
     _check_wanted(checkpoint, stored, wanted)
+    if left_out := left_out_of(checkpoint):
+        in_files = {index.fqn for index in stored.storage_data}
+        frozen = {name: tensor for name, tensor in wanted.items() if name in left_out and name not in in_files}
+        restore_frozen(checkpoint, left_out, frozen, live or {})
+        wanted = {name: tensor for name, tensor in wanted.items() if name not in frozen}
     needed_files = {info.relative_path for info in _infos(stored, wanted)}
     unverified = needed_files - verified
     if unverified:
@@ -500,9 +516,15 @@ def _read_manifest(checkpoint: Path) -> Manifest:
 
 
 def _read_metadata(checkpoint: Path) -> Metadata:
-    _check_files(checkpoint, {METADATA_FILE})
+    """Return the list of a checkpoint's tensors, including the frozen weights that a snapshot leaves out."""
+    indices = {name for name in _read_manifest(checkpoint).files if name.endswith(INDEX_SUFFIX)}
+    _check_files(checkpoint, {METADATA_FILE, *indices})
     try:
-        return dcp_metadata.read_metadata_file(checkpoint / METADATA_FILE)
+        metadata = dcp_metadata.read_metadata_file(checkpoint / METADATA_FILE)
+        for name, tensor in (left_out_of(checkpoint) or {}).items():
+            item = TensorStorageMetadata(TensorProperties(getattr(torch, tensor.dtype)), torch.Size(tensor.shape), [])
+            metadata.state_dict_metadata.setdefault(name, item)
+        return metadata
     except OSError as error:
         raise UserError(f"checkpoint {checkpoint}: {METADATA_FILE} cannot be read ({error.strerror})") from None
     except ValueError as error:

@@ -19,6 +19,7 @@ from pipeline.checkpointing import dcp, dcp_metadata
 from pipeline.checkpointing.directory import VALUES_FILE, Writer, begin, next_number, publish
 from pipeline.checkpointing.manifest import Manifest, from_text, to_text
 from pipeline.checkpointing.selection import find_damage
+from pipeline.cluster.snapshots.frozen import INDEX_SUFFIX, FrozenTensor, index_name, index_text
 from pipeline.cluster.snapshots.plan import SnapshotId
 from pipeline.cluster.snapshots.store import Peers, SnapshotStore, locked, replace_file
 from pipeline.core.io.atomic_write import describe_write_error, file_checksum, write_bytes
@@ -36,6 +37,7 @@ def write_part(
     manifest: Manifest,
     *,
     finite: Collection[str],
+    left_out: Mapping[str, FrozenTensor] | None = None,
 ) -> None:
     """Write one stage's part, with the values of `manifest` on the first stage; raises `UserError`."""
     directory = store.folder(snapshot)
@@ -44,7 +46,11 @@ def write_part(
         own = dcp_metadata.read_metadata_file(directory / f"stage-{stage}" / dcp.METADATA_FILE)
         shutil.rmtree(directory / f"stage-{stage}")
         small = {_metadata_name(stage): dcp_metadata.serialize_metadata(dcp_metadata.merge({stage: own}))}
-        for name, content in (small | ({} if stage else {VALUES: to_text(manifest).encode()})).items():
+        if stage == 0:
+            small[VALUES] = to_text(manifest).encode()
+        if left_out is not None:
+            small[index_name(stage)] = index_text(left_out).encode()
+        for name, content in small.items():
             write_bytes(directory / name, content)
             files[name] = file_checksum(directory / name)
         store.commit(snapshot, stage, files)
@@ -104,7 +110,7 @@ def _merge(store: SnapshotStore, snapshot: SnapshotId) -> None:
     parts = [dcp_metadata.read_metadata_file(directory / _metadata_name(part)) for part in range(snapshot.parts)]
     whole = dcp_metadata.merge(dict(enumerate(parts)), rename=False)
     replace_file(directory / dcp.METADATA_FILE, [dcp_metadata.serialize_metadata(whole)])
-    files = {name: each for name, each in store.files(snapshot).items() if name.endswith(".distcp")}
+    files = {name: each for name, each in store.files(snapshot).items() if name.endswith((".distcp", INDEX_SUFFIX))}
     files[dcp.METADATA_FILE] = file_checksum(directory / dcp.METADATA_FILE)
     is_whole = not any(name.startswith(BASE) for name in whole.state_dict_metadata)
     manifest = replace(from_text((directory / VALUES).read_bytes()), files=files, self_contained=is_whole)

@@ -22,9 +22,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch import Tensor
 
 from pipeline.checkpointing.directory import find_latest, head_of, next_number
+from pipeline.checkpointing.frozen_weights import FrozenWriter
 from pipeline.checkpointing.manifest import Manifest
 from pipeline.checkpointing.selection import find_damage, select_checkpoint
 from pipeline.checkpointing.store import check_empty
+from pipeline.cluster.snapshots.frozen import FrozenTensor, left_out_of
 from pipeline.cluster.snapshots.plan import KEPT, TRANSIENT, SnapshotId
 from pipeline.cluster.snapshots.store import FINISHED, Attempt, SnapshotStore, local_store
 from pipeline.core.device_thread import DeviceThread
@@ -70,6 +72,18 @@ def snapshots_for(settings: Settings) -> Snapshots | None:
     return Snapshots(store, begun, settings.snapshot_every or DEFAULT_INTERVAL)
 
 
+def frozen_to_be_restored() -> set[str]:
+    """Return the names, in the model, of the frozen weights that this attempt's snapshot will verify and replace."""
+    store = local_store(os.environ)
+    if store is None or (begun := store.attempt()) is None or begun.resumes is None:
+        return set()
+    try:
+        left_out = left_out_of(store.folder(begun.resumes))
+    except (OSError, ValueError):  # the snapshot is not assembled yet, or has been deleted since
+        return set()
+    return {name.removeprefix("model.") for name in left_out or ()}
+
+
 class Snapshots:
     """One rank's snapshots. Unless noted, all ranks call each method.
 
@@ -85,6 +99,7 @@ class Snapshots:
         self.is_shared, self.final_directory, self.run = False, Path(), ""
         self._collectives: Collectives
         self._directory: Path | None = None  # if it is shared
+        self._frozen = FrozenWriter(store)
         self._buffers: Snapshot | None = None
         self._writing: DeviceThread | None = None
         self._sent: dict[str, float] = {}  # this rank's votes on what `send` has written
@@ -98,7 +113,10 @@ class Snapshots:
     def _assemble(self, snapshot: SnapshotId, *, tensors: bool = False) -> Path:
         from pipeline.checkpointing.snapshot_parts import assemble
 
-        return assemble(self._store, snapshot, self._attempt.peers, tensors=tensors)
+        folder = assemble(self._store, snapshot, self._attempt.peers, tensors=tensors)
+        if snapshot == self._attempt.resumes:
+            self._frozen = FrozenWriter(self._store, left_out_of(folder))
+        return folder
 
     def connect(self, collectives: Collectives, directory: str | None) -> None:
         """Find out whether all ranks see the same `directory`, by a file that the leader puts there."""
@@ -187,8 +205,8 @@ class Snapshots:
 
     # --- writing; called by the stages of the writer pipeline
 
-    def take(self, contents: Contents, *, background: bool) -> None:
-        """Write this stage's part of a snapshot; a failure only warns.
+    def take(self, contents: Contents, *, background: bool, frozen: Collection[str] = ()) -> None:
+        """Write this stage's part of a snapshot, without the `frozen` tensors that are unchanged; a failure only warns.
 
         With `background` it returns once the state is copied, if memory allows. Such a snapshot is left out while a
         host has too many, because the launcher cannot copy them fast enough.
@@ -202,19 +220,27 @@ class Snapshots:
         snapshot = self._name(contents, "", is_wanted=not background or len(self._store.snapshots()) <= KEPT)
         if snapshot is None:
             return
-        manifest, buffers = self._manifest(contents), self._buffers or Snapshot()
+        warning = f"WARNING: NO SNAPSHOT after {snapshot.step} updates"
+        try:
+            left_out = self._frozen.leave_out({name: contents.tensors[name] for name in frozen})
+        except UserError as error:
+            logger.warning(f"{warning}: {error}")
+            return
+        tensors = {name: tensor for name, tensor in contents.tensors.items() if name not in left_out}
+        manifest = self._manifest(contents)
 
         def write(tensors: Mapping[str, Tensor]) -> None:
-            if problem := self._write(snapshot, tensors, manifest, contents.finite):
-                logger.warning(f"WARNING: NO SNAPSHOT after {snapshot.step} updates: {problem}")
+            if problem := self._write(snapshot, tensors, manifest, contents.finite, left_out if frozen else None):
+                logger.warning(f"{warning}: {problem}")
 
+        buffers = self._buffers or Snapshot()
         workers = self._collectives.world.local_size
-        if background and has_memory_for(buffers.missing_bytes(contents.tensors), workers=workers):
+        if background and has_memory_for(buffers.missing_bytes(tensors), workers=workers):
             self._buffers = buffers
-            self._writing = DeviceThread(target=write, args=(buffers.take(contents.tensors),), name="snapshot writer")
+            self._writing = DeviceThread(target=write, args=(buffers.take(tensors),), name="snapshot writer")
             self._writing.start()
         else:
-            write(contents.tensors)
+            write(tensors)
 
     def send(self, contents: Contents) -> None:
         """Write this stage's part of what `collect` is to publish. Raises as `take`."""
@@ -246,14 +272,22 @@ class Snapshots:
         return Manifest(contents.step, deepcopy(dict(contents.values)), {}, self.run or job, job, number)
 
     def _write(
-        self, snapshot: SnapshotId, tensors: Mapping[str, Tensor], manifest: Manifest, finite: Collection[str]
+        self,
+        snapshot: SnapshotId,
+        tensors: Mapping[str, Tensor],
+        manifest: Manifest,
+        finite: Collection[str],
+        left_out: Mapping[str, FrozenTensor] | None = None,
     ) -> str:
         """Write this stage's part; return why that failed, or ""."""
         from pipeline.checkpointing.snapshot_parts import write_part
 
         stage = self._collectives.world.stage
-        failed = attempt(lambda: write_part(self._store, snapshot, stage, tensors, manifest, finite=finite))
-        return "" if failed is None else " ".join(str(failed).split())
+        try:
+            write_part(self._store, snapshot, stage, tensors, manifest, finite=finite, left_out=left_out)
+        except UserError as error:
+            return " ".join(str(error).split())
+        return ""
 
     # --- collecting
 

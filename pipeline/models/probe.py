@@ -81,6 +81,7 @@ class Probe(TorchFunctionMode):
         reachable, snapshot: the Python state, as it was before.
         written: the ids of the tensors that were changed in place, as far as `unload` and `reset` have seen.
         in_float32: set it before `open` to get float32 copies of 16-bit tensors.
+        substitutes: set it before `open` to copy these values in place of those of some tensors, by their ids.
         change_trained: if set, it gets the name and each new copy of a trained weight, to change that in place.
     """
 
@@ -89,6 +90,7 @@ class Probe(TorchFunctionMode):
         self.model, self.device, self._code = model, device, code
         self.written: set[int] = set()
         self.in_float32 = False
+        self.substitutes: Mapping[int, Tensor] = {}
         self.change_trained: Callable[[str, Tensor], object] | None = None
         self._originals: dict[int, _Original] = {}
         self._loaded: set[int] = set()
@@ -116,6 +118,8 @@ class Probe(TorchFunctionMode):
         members = {id(each) for each in (*self.model.parameters(), *self.model.buffers())}
         found, budget = {}, COPY_BUDGET
         self._large, self._attached, attached = stand_ins.large_matrices(self.model), {}, {}
+        if self.substitutes:  # they take the place of all stand-ins
+            self._large = {}
         for each in attached_tensors(self.model):
             self._attached.setdefault(id(each.parameter), []).append((each, each.tensor))
             attached[id(each.tensor)] = each.key, each.tensor
@@ -149,7 +153,14 @@ class Probe(TorchFunctionMode):
                 if original.value is not None and original.is_weight:
                     self._empty(original)
                 elif original.value is not None:
-                    _put(original, original.value.to(original.device, self._dtype_of(original.value), copy=True))
+                    _put(original, self._copy_of(original))
+
+    def _copy_of(self, original: _Original) -> Tensor:
+        assert original.value is not None
+        dtype = self._dtype_of(original.value)
+        if (substitute := self.substitutes.get(id(original.tensor))) is not None:
+            return substitute.to(original.device, dtype, copy=True, memory_format=torch.contiguous_format)
+        return original.value.to(original.device, dtype, copy=True)
 
     def _dtype_of(self, value: Tensor) -> torch.dtype:
         is_converted = self.in_float32 and value.dtype in (torch.float16, torch.bfloat16)
@@ -186,10 +197,10 @@ class Probe(TorchFunctionMode):
         if original is not None and original.is_weight and id(tensor) not in self._loaded:
             assert original.value is not None
             self._loaded.add(id(tensor))
-            if value is None and original.value.is_meta:
+            if value is None and original.value.is_meta and id(tensor) not in self.substitutes:
                 value = stand_in(original.name, original.value, self.device)
             elif value is None:
-                value = original.value.to(self.device, self._dtype_of(original.value), copy=True)
+                value = self._copy_of(original)
                 if original.requires_grad and self.change_trained is not None:
                     self.change_trained(original.name, value)
             _put(original, value)

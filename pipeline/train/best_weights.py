@@ -10,11 +10,10 @@ import torch
 from torch import Tensor
 
 from pipeline.checkpointing.base_weights import by_reference
+from pipeline.checkpointing.frozen_weights import BEST
 from pipeline.stage.stage import Stage
 from pipeline.stage.weights import parameter_refs
 from pipeline.train.stateful import Shapes, States, WeightsState
-
-PREFIX = "best."
 
 
 class BestWeights:
@@ -53,31 +52,31 @@ class BestWeights:
             self._weights.copy_from(self._copies, {})
 
     def tensors(self) -> dict[str, Tensor]:
-        return {PREFIX + name: tensor for name, tensor in self._copies.items()}
+        return {BEST + name: tensor for name, tensor in self._copies.items()}
 
     def values(self) -> dict[str, Any]:
         return {} if self.step is None else {"step": self.step}
 
     def accepts(self, kind: str) -> bool:
-        return kind.startswith(PREFIX)
+        return kind.startswith(BEST)
 
     def load_targets(self, shapes: Shapes) -> dict[str, Tensor]:
         """Leave out the weights of other stages' modules, which a snapshot also has."""
         stage = self._stage
-        offered = [name for name in shapes if name.startswith(PREFIX)]
+        offered = [name for name in shapes if name.startswith(BEST)]
         if not offered:
             return {}
         aliases = (f"model.{name}" for name, _, _ in parameter_refs(stage.modules))
         local_names = (*stage.model_state(), *stage.borrowed_state(), *stage.homes(), *aliases)
-        local_modules = {PREFIX + name.rpartition(".")[0] for name in local_names}
+        local_modules = {BEST + name.rpartition(".")[0] for name in local_names}
         targets = {}
         for name in offered:
-            is_weight = name.startswith(f"{PREFIX}model.")
+            is_weight = name.startswith(f"{BEST}model.")
             module = name.rpartition(".")[0]
             if not is_weight or module in local_modules:
                 targets[name] = torch.empty(0, device="meta")
         return targets
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        self._copies = {name.removeprefix(PREFIX): tensor for name, tensor in tensors.items()}
+        self._copies = {name.removeprefix(BEST): tensor for name, tensor in tensors.items()}
         self.step = values.get("step")

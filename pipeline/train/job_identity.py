@@ -1,7 +1,8 @@
-"""What a host must share with a job to join it: the version, the model, the data and the options, but no path.
+"""What a host must share with a job to join it: the version, the model and what it computes, the data and the options.
 
 Under --replan, rank 0 publishes the job's identity. A newcomer's command first runs alone, with `PROBE` set: where it
-would begin to train, it compares its own identity with that one, measures its devices, and exits.
+would begin to train, it compares its own identity with that one, measures its devices, and exits. No path is
+compared, and no weight that a snapshot restores. Stopped jobs store their identity; that of 0.2.0 has no computation.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
+from functools import cache, partial
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
@@ -20,27 +22,46 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from pipeline.checkpointing.frozen_weights import note_built_weights
 from pipeline.checkpointing.resume import resume_invariants
 from pipeline.checkpointing.weight_files import checkpoint_at, open_files
 from pipeline.cluster.launcher_client import IDENTITY
+from pipeline.cluster.snapshots.store import FOLDER, SnapshotStore, local_store
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.cluster.version_check import version_string
 from pipeline.cluster.world import World
+from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import HOST_DIRECTORY, PROBE
+from pipeline.core.log import get_logger
 from pipeline.core.options.value_parsers import is_path
 from pipeline.core.plugins import is_plugin
+from pipeline.data.loader import Batch, BatchReadable, Samples
 from pipeline.datasets.seeding import TRAIN, seeded_for_sample
 from pipeline.models.origins import checksum
+from pipeline.models.quantised import prepare_for_training
 from pipeline.models.replay.cut import CutModel
+from pipeline.models.replay.trial import Conditions
 from pipeline.settings import FLAGS, Settings, option
 from pipeline.stage.optim.bound import MEMBER_LISTS
+from pipeline.train.computation import (
+    BlocksForward,
+    Computation,
+    Forward,
+    ModuleForward,
+    computation_difference,
+    describe_computation,
+)
 from pipeline.train.data_check import fingerprint, same_samples, stored_fingerprint, summarise_samples
 from pipeline.train.lr.user_scheduler import describe_schedule
-from pipeline.train.plan import Task
+from pipeline.train.plan import AMP, Task
 from pipeline.train.profiling.benchmark import measure_newcomer
 
-Identity = dict[str, Any]  # JSON values: "version", "model", "data", "options", and a built-in "schedule"
+logger = get_logger(__name__)
 
+Identity = dict[str, Any]  # JSON values: "version", "model", "computation", "data", "options", a built-in "schedule"
+Measure = Callable[..., list[list[float]]]  # (workers=, gpus=) -> the speed and the memory of each worker
+
+COMPARED_SAMPLES = 2  # in the batch on which hosts compare what their models compute
 _OF_LAYOUT = "placement partition microbatches batch_size min_replicas resume"
 _OF_SYNC = "sync preduce adpsgd local_sgd kvstore"  # ways to name the synchroniser
 _OF_HOST = (
@@ -61,31 +82,119 @@ _KERNELS = ("fused", "foreach", "capturable")  # options of an optimiser that sc
 
 
 def identify_task(settings: Settings, task_of: Callable[[], Task], world: World) -> None:
-    """Publish or compare the identity of a script's or `fit`'s run; see `_identify`."""
+    """Publish or compare the identity of a script's or `fit`'s run; see `_identify`. All ranks call it."""
+    if PROBE not in os.environ and HOST_DIRECTORY not in os.environ:
+        return
+    task = task_of()
+    if isinstance(task.model, CutModel) and settings.init is None:  # else the weights are yet to be built or read
+        _note_frozen_weights(task.model.recipe.template)
+    if not _identifies(world):
+        return
 
-    def identity() -> Identity:
-        task = task_of()
-        splits = {"validation": task.val, **task.evaluation.named, "test": task.evaluation.test}
-        data = {name: [(labels := fingerprint(split)).size, [list(labels)]] for name, split in splits.items()}
-        training = [list(fingerprint(task.train)), *(stored_fingerprint(task.train) or ())]
-        blocks = zip((block.prefix for block in task.model.blocks), task.model.skeletons, strict=True)
-        own = {} if task.optimizer is None else _optimizer_options(task.optimizer.optimizer, task.optimizer.scheduler)
-        data = {"training": [task.train.size, training], **data}
-        return _identity(settings, world, model=_model(blocks) + _init(settings, task), data=data, options=own)
+    training = [list(fingerprint(task.train)), *(stored_fingerprint(task.train) or ())]
+    data = {"training": [task.train.size, training]}
+    for name, split in {"validation": task.val, **task.evaluation.named, "test": task.evaluation.test}.items():
+        labels = fingerprint(split)
+        data[name] = [labels.size, [list(labels)]]
+    blocks = zip((block.prefix for block in task.model.blocks), task.model.skeletons, strict=True)
+    options = {}
+    if task.optimizer is not None:
+        options = _optimizer_options(task.optimizer.optimizer, task.optimizer.scheduler)
+    identity = _identity(settings, world, model=_model(blocks) + _init(settings, task), data=data, options=options)
+    is_users_model = isinstance(task.model, CutModel) or settings.task == FIT or is_plugin(settings.model)
+    if is_users_model:  # a built-in one follows from the options
+        _add_computation(identity, partial(describe_computation, partial(_forward_of, task)), settings, world)
+    _identify(identity, world, partial(measure_newcomer, settings, task.model.skeletons))
 
-    _identify(identity, world, lambda **host: measure_newcomer(settings, task_of().model.skeletons, **host))
 
+def identify_trainer(
+    settings_of: Callable[[], Settings], trainer: Any, world: World, describe: Callable[[Conditions], Computation]
+) -> Callable[[], None]:
+    """Begin to do the same for a transformers Trainer, in its constructor.
 
-def identify_trainer(settings_of: Callable[[], Settings], trainer: Any, world: World) -> None:
-    """Publish or compare the identity of a transformers Trainer; see `_identify`."""
+    Returns:
+        The rest, to call before it trains or evaluates: only then has a subclass set all that its loss needs.
+    """
 
-    def identity() -> Identity:
-        arguments = _training_arguments(trainer.args) | _optimizer_options(trainer.optimizer, trainer.lr_scheduler)
+    def measure(**host: int) -> list[list[float]]:
+        return measure_newcomer(settings_of(), [trainer.model], **host)
+
+    identity = None
+    if _identifies(world):
+        options = _training_arguments(trainer.args) | _optimizer_options(trainer.optimizer, trainer.lr_scheduler)
         named = trainer.eval_dataset if type(trainer.eval_dataset) is dict else {"validation": trainer.eval_dataset}
-        data = {name: _data_set(each) for name, each in {"training": trainer.train_dataset, **named}.items()}
-        return _identity(settings_of(), world, model=_model([("", trainer.model)]), data=data, options=arguments)
+        data = {name: _data_set(data_set) for name, data_set in {"training": trainer.train_dataset, **named}.items()}
+        identity = _identity(settings_of(), world, model=_model([("", trainer.model)]), data=data, options=options)
+        if PROBE in os.environ and "computation" not in _job_identity():
+            _identify(identity, world, measure)
 
-    _identify(identity, world, lambda **host: measure_newcomer(settings_of(), [trainer.model], **host))
+    @cache
+    def finish() -> None:
+        _note_frozen_weights(trainer.model)
+        if identity is not None:
+            _add_computation(identity, describe, settings_of(), world)
+            _identify(identity, world, measure)
+
+    return finish
+
+
+def _identifies(world: World) -> bool:
+    """Return whether this process is a newcomer's probe, or rank 0 of a job under --replan."""
+    return PROBE in os.environ or (HOST_DIRECTORY in os.environ and world.rank == 0 and world.control is not None)
+
+
+def _probe_request() -> Any:
+    return json.loads(Path(os.environ[PROBE]).read_text())
+
+
+def _job_identity() -> Identity:
+    return json.loads(_probe_request()["identity"]) or {}
+
+
+def _note_frozen_weights(model: nn.Module) -> None:
+    """Tell the host of a worker or of a probe which frozen weights its script builds."""
+    store = local_store(os.environ)
+    if PROBE in os.environ:
+        directory = _probe_request().get("directory")
+        store = None if directory is None else SnapshotStore(Path(directory, FOLDER))
+    if store is not None:
+        prepare_for_training(model)  # which may convert a quantised layer's tensors
+        note_built_weights(store, model)
+
+
+def _forward_of(task: Task) -> Forward:
+    """Return the task's model and loss on its first training samples."""
+    count = 1 if task.needs_single_samples else min(COMPARED_SAMPLES, task.train.size)
+    keys = [(0, index) for index in range(count)]
+
+    def read(samples: Samples) -> Batch:
+        if isinstance(samples, BatchReadable):
+            return samples.together(keys)
+        return tuple(map(torch.stack, zip(*(samples[key] for key in keys), strict=True)))
+
+    if isinstance(task.model, CutModel):
+        recipe = task.model.recipe
+        return ModuleForward(recipe.template, recipe.loss, recipe.batches, read(task.train.inputs))
+    return BlocksForward(task.model, task.criterion, read(task.train.inputs), read(task.train.targets))
+
+
+def _add_computation(
+    identity: Identity, describe: Callable[[Conditions], Computation], settings: Settings, world: World
+) -> None:
+    """Add what the model computes to an identity, and warn if newcomers cannot be compared by that."""
+    computation = describe(Conditions(world.device, AMP[settings.amp]))
+    identity["computation"] = computation
+    if "failure" in computation:
+        logger.warning(
+            f"warning: {computation['failure']}, so a host that joins is not compared by what its model computes; "
+            "give all hosts the same script and arguments"
+        )
+        return
+    _, samples = identity["data"]["training"]
+    if not samples or None in samples:  # a stream, or samples that are drawn without a seed
+        computation["is_repeatable"] = False
+    if not computation["is_repeatable"]:
+        logger.info("a host that joins is compared by what its model computes only if it reads the same first samples")
 
 
 def _identity(settings: Settings, world: World, *, options: Mapping[str, Any], **model_and_data: Any) -> Identity:
@@ -94,19 +203,20 @@ def _identity(settings: Settings, world: World, *, options: Mapping[str, Any], *
     return {"version": version_string(), "schedule": schedule, "options": shared, **model_and_data}
 
 
-def _identify(identity: Callable[[], Identity], world: World, measure: Callable[..., list[list[float]]]) -> None:
-    """Publish the identity on rank 0 of a job that hosts may join. In a newcomer's probe, answer it and exit."""
-    if PROBE in os.environ:
-        path = Path(os.environ[PROBE])
-        asked, own = json.loads(path.read_text()), json.dumps(identity())
-        problem = difference(json.loads(asked["identity"]), json.loads(own))
-        if asked["workers"]:  # else this host is a member already
-            problem = problem or _why_in_clear(json.loads(own)["options"])
-        devices = [] if problem else measure(workers=asked["workers"], gpus=asked["gpus"])
-        path.write_text(json.dumps({"problem": problem, "devices": devices}))
-        raise SystemExit(0)
-    if HOST_DIRECTORY in os.environ and world.rank == 0 and world.control is not None:
-        world.control.publish(IDENTITY, json.dumps(identity()))
+def _identify(identity: Identity, world: World, measure: Measure) -> None:
+    """Publish the identity of a job. In a newcomer's probe, compare it with the job's, answer and exit."""
+    text = json.dumps(identity)
+    if PROBE not in os.environ:
+        assert world.control is not None
+        world.control.publish(IDENTITY, text)
+        return
+    request = _probe_request()
+    problem = difference(_job_identity(), json.loads(text))
+    if request["workers"]:  # else this host is a member already
+        problem = problem or _why_in_clear(identity["options"])
+    devices = [] if problem else measure(workers=request["workers"], gpus=request["gpus"])
+    Path(os.environ[PROBE]).write_text(json.dumps({"problem": problem, "devices": devices}))
+    raise SystemExit(0)
 
 
 def _why_in_clear(options: Mapping[str, Any]) -> str | None:
@@ -132,7 +242,7 @@ def difference(job: Identity, own: Identity) -> str | None:
     for name in {**job["options"], **own["options"]}:
         if (ours := own["options"].get(name)) != (theirs := job["options"].get(name)):
             return f"the options differ: {name} is {ours} in its command, and {theirs} in the job; give the same"
-    return None
+    return computation_difference(job.get("computation"), own.get("computation"))
 
 
 def _options(settings: Settings, pipelines: int) -> dict[str, Any]:

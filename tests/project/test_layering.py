@@ -98,6 +98,7 @@ HETURUN_MAY = ("cluster", "errors", "placement", "core")  # of `pipeline`: no to
 ALSO_MAY = (
     "pipeline.sync.registry",
     "pipeline.planning.replan",
+    "pipeline.planning.state_transfer",
     "pipeline.planning.workload",
     "pipeline.models.profile_file",
 )

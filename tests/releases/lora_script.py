@@ -3,7 +3,8 @@
     python lora_script.py fit|trainer|trainer_with_dropout      heturun's flags go into HETURUN_ARGS
 
 It appends each step to steps.txt, and exports the adapter to tuned/. It waits after step `STOP` while a file `hold`
-exists. The stored jobs know its model, data and options, so these must not change.
+exists. The stored jobs know its model, data and options, so these must not change. A further argument `other_alpha` or
+`other_weights` makes it a command that differs from theirs.
 """
 
 import sys
@@ -29,9 +30,11 @@ def make_model(dropout=0.0):
     dropouts = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), dropout)
     config = transformers.GPT2Config(bos_token_id=0, eos_token_id=0, use_cache=False, **sizes, **dropouts)
     lora = LoraConfig(task_type="CAUSAL_LM", r=2, lora_dropout=dropout, target_modules=["c_attn"], fan_in_fan_out=True)
+    if "other_alpha" in sys.argv:
+        lora.lora_alpha = 16
     model = get_peft_model(transformers.GPT2LMHeadModel(config), lora)
     # These values do not depend on how a version of transformers or peft initialises a model.
-    generator = torch.Generator().manual_seed(2)
+    generator = torch.Generator().manual_seed(3 if "other_weights" in sys.argv else 2)
     for _, parameter in sorted(model.named_parameters()):
         parameter.data.copy_(torch.randint(-32, 33, parameter.shape, generator=generator) / 64)
     return model

@@ -77,6 +77,13 @@ class Pause(NamedTuple):
     rejected: bool = False
 
 
+class _Proposal(NamedTuple):
+    """The best layout, if the model fits, and the share of the frozen weights that each host would have to fetch."""
+
+    launch: Launch | None
+    lacking_frozen: dict[str, float]
+
+
 class _JobEnds(Exception):
     """The job ends between two attempts, with this exit status and message."""
 
@@ -111,7 +118,7 @@ class Relauncher:
         self._attempt = Attempt(number=0, job=secrets.randbits(62), first_pipelines=pipelines, resumes=False)
         self._job: ReplannedJob | None = None
         self._trained: Launch | None = None  # the last layout that has trained
-        self._planning: tuple[str, Future[Launch | None]] | None = None  # the reason, and the proposal
+        self._planning: tuple[str, Future[_Proposal]] | None = None  # the reason, and the proposal
         self._proposal: Launch | None = None  # for which the running attempt is drained
         self._releasing: Future[None] | None = None
         self._reasons: list[str] = []  # of the relaunches so far
@@ -450,7 +457,9 @@ class Relauncher:
         if decision is not None and self._replanner.forecast() is not None:
             self._calibrate(job)
             propose = self._replanner.proposer(self._working_hosts(), afresh=self._guessed)
-            self._planning = decision.reason, _in_background(propose)
+            first_host = job.plan.who(0).host
+            proposal = _in_background(lambda: _Proposal(propose(), self._keeper.lacking_frozen(first_host)))
+            self._planning = decision.reason, proposal
         return None
 
     def _measure(self, job: ReplannedJob, used: frozenset[str], now: float) -> None:
@@ -474,20 +483,29 @@ class Relauncher:
         """Decide to drain if planning has finished, and its layout is worth the pause."""
         if self._planning is None or not self._planning[1].done():
             return None
-        (reason, future), self._planning, self._guessed = self._planning, None, False
+        reason, future = self._planning
+        self._planning = None
+        self._guessed = False
         if (error := future.exception()) is not None:  # the job can go on without another layout
             self._console.note(f"{reason}; the layout stays, since planning has failed: {error!r}")
             return None
-        launch, current = future.result(), self._replanner.speed_without(lost)
+        launch, lacking_frozen = future.result()
+        current = self._replanner.speed_without(lost)
         if launch is None or self._objection(launch):
             self._console.note(f"{reason}; the layout stays: {self._objection(launch)}")
             return None
         proposed = launch.samples_per_s or 0.0
-        if not self._state.repays(current, proposed, left_s=self._left_s()):
-            best = f"{proposed:.1f} samples/s in place of {current:.1f} would not repay the pause"
-            self._console.note(f"{reason}; the layout stays, since {best if proposed > current else 'none is faster'}")
+        transfer_s = self._replanner.transfer_s(launch, lacking_frozen, lost)
+        if not self._state.repays(current, proposed, left_s=self._left_s(), transfer_s=transfer_s):
+            why = f"{proposed:.1f} samples/s in place of {current:.1f} would not repay the pause"
+            if proposed <= current:
+                why = "none is faster"
+            elif transfer_s >= 1:
+                why += f", with {transfer_s:.0f} s to transfer the state"
+            self._console.note(f"{reason}; the layout stays, since {why}")
             return None
-        self._state, self._proposal = self._state.draining(now, optional=True), launch
+        self._state = self._state.draining(now, optional=True, transfer_s=transfer_s)
+        self._proposal = launch
         return Decision(Step.DRAIN, reason)
 
     def _left_s(self) -> float:

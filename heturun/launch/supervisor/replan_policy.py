@@ -113,6 +113,7 @@ class ReplanState:
     Attributes:
         paused_at: when training last stopped; None while the job trains.
         pause_s: the length of the last pause, or of the first start-up.
+        transfer_s: how much of that pause the transfer of state was predicted to take.
         training_since: when the running attempt began to train.
         considered: the situation that was last planned for; None if the layout is a guess.
         times: the recent measurements, as (time, worker -> measured over predicted compute time).
@@ -125,6 +126,7 @@ class ReplanState:
     rules: ReplanRules
     paused_at: float | None
     pause_s: float = 0.0
+    transfer_s: float = 0.0
     training_since: float = inf
     considered: Situation | None = None
     times: tuple[tuple[float, Mapping[str, float]], ...] = ()
@@ -187,22 +189,34 @@ class ReplanState:
         """Return the state after planning, whose predictions account for all that was measured."""
         return replace(self, times=())
 
-    def repays(self, current: float, proposed: float, *, left_s: float = inf) -> bool:
-        """Return whether a layout of speed `proposed` is worth a pause, to a job that has `left_s` at `current`."""
-        horizon_s = max(HORIZON_S, 2 * self.pause_s)
-        catches_up = proposed * (horizon_s - self.pause_s) > current * horizon_s
-        return proposed >= MIN_GAIN * current and catches_up and left_s > self.pause_s
+    def repays(self, current: float, proposed: float, *, left_s: float = inf, transfer_s: float = 0.0) -> bool:
+        """Return whether a layout of speed `proposed` is worth a pause, to a job that has `left_s` at `current`.
 
-    def draining(self, now: float, *, optional: bool) -> ReplanState:
+        The pause is the last one, with `transfer_s` for this relaunch's state in place of that one's transfer.
+        """
+        pause_s = max(0.0, self.pause_s - self.transfer_s) + transfer_s
+        horizon_s = max(HORIZON_S, 2 * pause_s)
+        catches_up = proposed * (horizon_s - pause_s) > current * horizon_s
+        if proposed < MIN_GAIN * current or not catches_up:
+            return False
+        saved_s = left_s * (1 - current / proposed)
+        return left_s > pause_s and saved_s > transfer_s
+
+    def draining(self, now: float, *, optional: bool, transfer_s: float = 0.0) -> ReplanState:
         """Return the state once the workers are asked to save and stop."""
-        settled = now - self.training_since > max(HORIZON_S, 4 * self._rest_s)
-        count = (1 if settled else self.optional + 1) if optional else self.optional
-        return replace(self, paused_at=now if self.paused_at is None else self.paused_at, optional=count)
+        count = self.optional
+        if optional:
+            has_settled = now - self.training_since > max(HORIZON_S, 4 * self._rest_s)
+            count = 1 if has_settled else count + 1
+        paused_at = now if self.paused_at is None else self.paused_at
+        return replace(self, paused_at=paused_at, optional=count, transfer_s=transfer_s)
 
     def ended(self, ending: Ending, now: float) -> tuple[ReplanState, Decision]:
         """Return the new state and what follows an attempt. The reason for END is empty if the failure says it all."""
         fruitless = () if ending.saved else (*self.fruitless, ending.cause)
         state = replace(self, fruitless=fruitless, paused_at=now if self.paused_at is None else self.paused_at)
+        if ending.cause is not Cause.DRAINED:
+            state = replace(state, transfer_s=0.0)
         if fruitless.count(Cause.WORKER_LOST) >= WORKER_LOSSES or len(fruitless) >= HOST_LOSSES:
             return state, Decision(Step.END, f"{len(fruitless)} attempts in a row have ended without saving progress")
         if ending.cause in (Cause.DRAINED, Cause.HOST_LOST):

@@ -16,7 +16,8 @@ from typing import Any, Protocol, TypeVar
 
 from pipeline.cluster.channel import ControlMessage
 from pipeline.cluster.snapshots import plan
-from pipeline.cluster.snapshots.handlers import BEGIN, DELETE, FETCH, INVENTORY, VERIFY
+from pipeline.cluster.snapshots.frozen import total_bytes
+from pipeline.cluster.snapshots.handlers import BEGIN, DELETE, FETCH, FROZEN_INVENTORY, INVENTORY, VERIFY
 from pipeline.cluster.snapshots.plan import Copy, Inventories, Inventory, SnapshotId
 from pipeline.cluster.snapshots.store import FINISHED, WAS_SAFE
 
@@ -53,6 +54,8 @@ class SnapshotKeeper:
         self._adopted_at = adopted_at
         self._has_saved = has_saved
         self._resumed_step = 0
+        self._resumed: SnapshotId | None = None
+        self._completed: set[Copy] = set()  # the parts of it whose hosts have been asked to fetch the frozen weights
         self.newest: SnapshotId | None = None
         self._last_seen: dict[str, Inventory] = {}  # also of hosts that are gone
         self._was_safe = False
@@ -80,6 +83,7 @@ class SnapshotKeeper:
         for snapshot in plan.obsolete(inventories) - self._not_yet_passed(inventories):
             self._ask_all([host for host, held in inventories.items() if snapshot in held], DELETE, snapshot)
         self._copy(inventories, plan.COPIES)
+        self._complete_resumed(inventories)
 
     def _to_resume(self, inventories: Inventories) -> SnapshotId | None:
         """Return the newest complete snapshot, or one of an earlier launcher that got further; its host came late."""
@@ -108,6 +112,31 @@ class SnapshotKeeper:
         """Copy the parts that only leaving hosts hold to hosts that stay, as far as that is possible."""
         for _ in range(2):  # the newest snapshot, then the one before
             self._copy(self._inventories(), 1)
+        self._complete_resumed(self._inventories())
+
+    def _complete_resumed(self, inventories: Inventories) -> None:
+        """Make whole copies of the parts that workers have fetched: they take only their own stage's frozen weights."""
+        if (snapshot := self._resumed) is None or snapshot != self.newest:
+            return
+        held = {Copy(snapshot, part, host) for host in inventories for part in inventories[host].get(snapshot, ())}
+        _in_parallel(partial(self._make, inventories), list(held - self._completed))
+        self._completed |= held
+
+    def lacking_frozen(self, first_host: str) -> dict[str, float]:
+        """Return the share of the job's frozen weights that each host is known neither to store nor to build.
+
+        Before the first snapshot, the job's are those that `first_host`, the host of rank 0, has built.
+        """
+        replies = self._ask_all(self._alive(), FROZEN_INVENTORY)
+        job_files = {file for reply in replies.values() for file in reply["stored"]}
+        if not job_files and first_host in replies:
+            job_files = set(replies[first_host]["built"] or ())
+        shares = {}
+        for host, reply in replies.items():
+            if job_files and reply["built"] is not None:
+                lacking = job_files.difference(reply["stored"], reply["built"])
+                shares[host] = total_bytes(lacking) / total_bytes(job_files)
+        return shares
 
     def prepare(self, attempt: int, *, has_checkpoint: bool = False) -> bool:
         """Tell the hosts which snapshot `attempt` resumes: the newest that is complete and passes its checksums.
@@ -127,6 +156,8 @@ class SnapshotKeeper:
         if (lost := max(known, default=None)) is not None and lost not in plan.complete(inventories):
             instead = "no other is complete" if newest is None else f"using that of step {newest.step}"
             self._note(f"the snapshot of step {lost.step} is incomplete or damaged; {instead}")
+        self._resumed = newest
+        self._completed = set()
         self._resumed_step = 0 if newest is None else newest.step
         self._ask_all(self._alive(), BEGIN, newest, begins=attempt, peers=self._addresses(self._alive()))
         return True
@@ -168,7 +199,9 @@ class SnapshotKeeper:
             planned = plan.copies(inventories, leaving, times=times, failed=failed)
 
     def _make(self, inventories: Inventories, copy: Copy) -> bool:
-        sources = self._addresses(plan.holders(inventories, copy.snapshot, copy.part))
+        holders = plan.holders(inventories, copy.snapshot, copy.part)
+        others = sorted(inventories.keys() - {*holders, copy.target})  # they may have its frozen weights
+        sources = self._addresses([*holders, *others])
         try:
             self._ask(copy.target, {"type": FETCH, "snapshot": str(copy.snapshot), "part": copy.part, "peers": sources})
         except OSError as error:

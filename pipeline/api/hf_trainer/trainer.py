@@ -34,6 +34,7 @@ from pipeline.api.hf_trainer import checks, gradients, resuming
 from pipeline.api.hf_trainer.batches import GlobalBatch, KeepingCollator, Step
 from pipeline.api.hf_trainer.differing_data import TrainingData
 from pipeline.api.hf_trainer.evaluation_batches import EvaluationBatches
+from pipeline.api.hf_trainer.identity import describe_trainer
 from pipeline.api.hf_trainer.job import TrainerJob
 from pipeline.api.hf_trainer.loss import TrainerLoss
 from pipeline.api.hf_trainer.snapshots import STATE_DIRECTORY, TrainerSnapshots
@@ -107,7 +108,12 @@ class Trainer(transformers.Trainer):
         self._wrap_evaluation("evaluate")
         self._wrap_evaluation("predict")
         self.add_callback(_SaveOnSignal(self))
-        identify_trainer(lambda: resolve_options(checks.options_of(args), []).settings, self, self._world)
+        self._identify = identify_trainer(
+            lambda: resolve_options(checks.options_of(args), []).settings,
+            self,
+            self._world,
+            lambda conditions: describe_trainer(self, TrainerLoss(self, self._inherited), conditions),
+        )
 
     def _adapt_accelerator(self) -> None:
         """Leave the model and the optimiser to the pipeline; other models, such as a reference, are still prepared."""
@@ -141,6 +147,7 @@ class Trainer(transformers.Trainer):
 
     def _current_job(self) -> TrainerJob:
         """Return the job of the present model and optimiser. One that has not started follows the arguments."""
+        self._identify()
         if not self._is_started:
             self._world = _join(self.args) if self._job is not None and self._job.is_started else self._world
             self.create_optimizer()
@@ -204,6 +211,7 @@ class Trainer(transformers.Trainer):
     def train(self, resume_from_checkpoint: Any = None, *more: Any, **named: Any) -> Any:
         checks.check_arguments(self.args)
         checks.check_callbacks(self.callback_handler.callbacks)
+        self._identify()
         make_loader, make_optimizer = self.get_train_dataloader, self.create_optimizer
 
         def get_train_dataloader() -> Any:  # the loop's first call after `model_init`

@@ -9,10 +9,11 @@ from pathlib import Path
 
 from pipeline.cluster.channel import Channel, ControlMessage, split_address
 from pipeline.cluster.snapshots.plan import SnapshotId
-from pipeline.cluster.snapshots.store import FINISHED, READ, WAS_SAFE, Attempt, Peers, SnapshotStore
+from pipeline.cluster.snapshots.store import FINISHED, READ, READ_FROZEN, WAS_SAFE, Attempt, Peers, SnapshotStore
 
 INVENTORY, BEGIN, FETCH = "snapshot inventory", "snapshot begin", "snapshot fetch"
 VERIFY, DELETE = "snapshot verify", "snapshot delete"
+FROZEN_INVENTORY = "frozen inventory"
 BUSY_S = 2.0  # after this long the answer is {"busy": true}, and the launcher repeats its request
 
 Handler = Callable[[ControlMessage, Channel], ControlMessage]
@@ -28,6 +29,8 @@ def snapshot_handlers(directory: Path, key: bytes) -> dict[str, Handler]:
         VERIFY: host.verify,
         DELETE: host.delete,
         READ: host.read,
+        FROZEN_INVENTORY: host.frozen_inventory,
+        READ_FROZEN: host.read_frozen,
     }
 
 
@@ -64,6 +67,14 @@ class _Host:
 
     def read(self, message: ControlMessage, peer: Channel) -> ControlMessage:
         self._store.send(SnapshotId.parse(message["snapshot"]), message["file"], peer)
+        return {}
+
+    def frozen_inventory(self, message: ControlMessage, _: Channel) -> ControlMessage:
+        built = self._store.built()
+        return {"built": None if built is None else sorted(built), "stored": sorted(self._store.stored_frozen())}
+
+    def read_frozen(self, message: ControlMessage, peer: Channel) -> ControlMessage:
+        self._store.send_frozen(str(message["file"]), peer)
         return {}
 
     def _peers(self, message: ControlMessage) -> Peers:

@@ -3,6 +3,7 @@
     DIR/attempt.json                             the attempt, the snapshot that it resumes, and the other hosts
     DIR/attempt-3.step-00000120.parts-2.9f01/    __1_0.distcp  part-1.metadata    the files of part 1
                                                  part-1.json                      their checksums; written last
+    DIR/frozen/  DIR/built.json                  the frozen weights that snapshots leave out; see `frozen.py`
 
 The host service and the workers of a host all use the directory, so each file appears by a rename, under a lock.
 """
@@ -15,12 +16,13 @@ import os
 import re
 import shutil
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from pipeline.cluster import channel
+from pipeline.cluster.snapshots import frozen
 from pipeline.cluster.snapshots.plan import TRANSIENT, SnapshotId
 from pipeline.core.extra_arguments import HOST_DIRECTORY
 from pipeline.core.io.atomic_write import FileChecksum, describe_write_error, file_checksum, first_line, fsync_directory
@@ -30,11 +32,16 @@ from pipeline.core.startup import report_progress
 FORMAT = 1
 FOLDER = "snapshots"  # in a host's directory
 READ = "snapshot read"  # the request for a file
+READ_FROZEN = "frozen read"  # the same for a frozen weight
 FINISHED, WAS_SAFE = "finished", "was-safe"  # marks: the final weights are written; a snapshot has been safe
 CHUNK_BYTES, MAX_RECORD_BYTES = 1 << 22, 1 << 20
 CONNECT_S, SILENT_S = 5.0, 30.0
 _ATTEMPT = "attempt.json"
-_DATA_FILE = re.compile(r"part-\d{1,4}\.(values|metadata)|__\d{1,4}_\d{1,6}\.distcp", re.ASCII)
+_DATA_FILE = re.compile(r"part-\d{1,4}\.(values|metadata|frozen)|__\d{1,4}_\d{1,6}\.distcp", re.ASCII)
+
+
+class NotHeld(ConnectionError):
+    """The hosts that were asked have answered, but none with an intact file."""
 
 
 class Peers(NamedTuple):
@@ -139,6 +146,70 @@ class SnapshotStore:
     def is_marked(self, name: str) -> bool:
         return (self.directory / name).exists()
 
+    # --- frozen weights
+
+    def note_built(self, files: Iterable[str]) -> None:
+        """Record the frozen weights that this host's script has built, by the names that their files would have."""
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        path = self.directory / frozen.BUILT_FILE
+        with locked(path):
+            replace_file(path, [json.dumps(sorted(files)).encode()])
+
+    def built(self) -> set[str] | None:
+        """Return what `note_built` has recorded last; None if the script has not run on this host."""
+        try:
+            return set(filter(frozen.is_frozen_file, parse_json((self.directory / frozen.BUILT_FILE).read_bytes())))
+        except (OSError, TypeError, ValueError):
+            return None
+
+    def stored_frozen(self) -> set[str]:
+        """Return the files of frozen weights that are here, without reading them."""
+        return {path.name for path in self._frozen_folder.glob("*.safetensors") if frozen.is_frozen_file(path.name)}
+
+    def has_frozen(self, file: str) -> bool:
+        """Return whether the file of a frozen weight is here, at its full size."""
+        with suppress(OSError):
+            return (self._frozen_folder / file).stat().st_size == frozen.checksum_in(file).size
+        return False
+
+    def put_frozen(self, file: str, chunks: Iterable[bytes | memoryview]) -> None:
+        """Write the file of a frozen weight, unless it is intact here."""
+        with self._locked_frozen(file) as path:
+            if not _is_intact(path, frozen.checksum_in(file)):
+                replace_file(path, chunks)
+
+    def fetch_frozen(self, file: str, peers: Peers) -> Path:
+        """Return the file of a frozen weight, after fetching it unless it is intact here. Raises as `fetch`."""
+        expected = frozen.checksum_in(file)
+        with self._locked_frozen(file) as path:
+            if not _is_intact(path, expected):
+                _fetch_file(path, {"type": READ_FROZEN, "file": file}, peers, expected)
+        return path
+
+    def send_frozen(self, file: str, peer: channel.Channel) -> None:
+        """Answer a `READ_FROZEN` request as `send` does; raises `ValueError` for the name of any other file."""
+        frozen.checksum_in(file)
+        _send_file(self._frozen_folder / file, peer)
+
+    def _fetch_frozen_of(self, snapshot: SnapshotId, part: int, peers: Peers) -> None:
+        """Fetch the frozen weights of a part that this host neither stores nor builds itself."""
+        built = self.built() or set()
+        for tensor in frozen.read_index(self.folder(snapshot) / frozen.index_name(part)).values():
+            is_reproducible = tensor.is_built and tensor.file in built
+            if not is_reproducible and not self.has_frozen(tensor.file):
+                with suppress(NotHeld):  # the part is still of use to a host that builds the weight
+                    self.fetch_frozen(tensor.file, peers)
+
+    @property
+    def _frozen_folder(self) -> Path:
+        return self.directory / frozen.FROZEN_FOLDER
+
+    @contextmanager
+    def _locked_frozen(self, file: str) -> Iterator[Path]:
+        self._frozen_folder.mkdir(exist_ok=True)
+        with locked(self._frozen_folder / file):
+            yield self._frozen_folder / file
+
     # --- transfer
 
     def send(self, snapshot: SnapshotId, name: object, peer: channel.Channel) -> None:
@@ -150,14 +221,8 @@ class SnapshotStore:
         files = self.files(snapshot)
         if not isinstance(name, str) or name not in (*files, *map(_record_name, range(snapshot.parts))):
             raise ValueError(f"{name!r:.80} is no file of {snapshot} on this host")
-        path, crc = self.folder(snapshot) / name, 0
-        with open(path, "rb") as file:
-            size = os.fstat(file.fileno()).st_size
-            peer.send({"size": size})
-            while chunk := file.read(CHUNK_BYTES):
-                crc = zlib.crc32(chunk, crc)
-                peer.send_bytes(chunk)
-        if name in files and (size, crc) != files[name]:
+        sent = _send_file(self.folder(snapshot) / name, peer)
+        if name in files and sent != files[name]:
             self.verify(snapshot)
 
     def fetch_part(self, snapshot: SnapshotId, part: int, peers: Peers, *, tensors: bool = True) -> None:
@@ -165,34 +230,34 @@ class SnapshotStore:
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.folder(snapshot).mkdir(exist_ok=True)
         self.fetch(snapshot, _record_name(part), peers, part=part)
-        for name in self.record(snapshot, part):
-            if tensors or not name.endswith(".distcp"):
-                self.fetch(snapshot, name, peers)
+        files = self.record(snapshot, part)
+        tensor_files = {name for name in files if name.endswith(".distcp")}
+        for name in sorted(files.keys() - tensor_files):
+            self.fetch(snapshot, name, peers)
+        if not tensors:
+            return
+        if frozen.index_name(part) in files:  # first, since the part counts as held with its last file
+            self._fetch_frozen_of(snapshot, part, peers)
+        for name in sorted(tensor_files):
+            self.fetch(snapshot, name, peers)
 
     def fetch(self, snapshot: SnapshotId, name: str, peers: Peers, *, part: int | None = None) -> None:
         """Take a file, or the record of `part`, from the first peer that has it intact, unless it is intact here.
 
         Raises:
-            ConnectionError: no peer has.
+            ConnectionError: no peer has; a `NotHeld` if all have answered.
         """
-        path, expected = self.folder(snapshot) / name, self.files(snapshot).get(name)
+        path = self.folder(snapshot) / name
+        expected = self.files(snapshot).get(name)
         if part is None and expected is None:
             raise ConnectionError(f"no record of {snapshot} names {name!r:.80}")
-        problems = []
+        request = {"type": READ, "snapshot": str(snapshot), "file": name}
         with locked(path):
-            if self.record(snapshot, part) if part is not None else _is_intact(path, expected):
-                return
-            if expected is not None and shutil.disk_usage(path.parent).free < expected.size:
-                raise OSError(describe_write_error(ValueError(), path.parent, needed_bytes=expected.size))
-            for address in peers.addresses:
-                try:
-                    chunks = _download(address, peers.key, snapshot, name, expected)
-                    if part is not None:
-                        _parse_record(text := b"".join(chunks), snapshot, part)
-                    return replace_file(path, chunks if part is None else [text])
-                except (ConnectionError, ValueError) as error:
-                    problems.append(f"{address}: {first_line(error)}")
-        raise ConnectionError(f"no host has an intact {name} of {snapshot} ({'; '.join(problems)})")
+            if part is None:
+                if not _is_intact(path, expected):
+                    _fetch_file(path, request, peers, expected)
+            elif not self.record(snapshot, part):
+                _fetch_file(path, request, peers, None, check=lambda text: _parse_record(text, snapshot, part))
 
 
 def local_store(environment: Mapping[str, str]) -> SnapshotStore | None:
@@ -208,30 +273,77 @@ def local_snapshot(path: str | Path) -> tuple[SnapshotStore, SnapshotId] | None:
     return store, SnapshotId.parse(directory.name)
 
 
+def _send_file(path: Path, peer: channel.Channel) -> FileChecksum:
+    """Send a file's size and then its bytes, and return their checksum."""
+    crc = 0
+    with open(path, "rb") as file:
+        size = os.fstat(file.fileno()).st_size
+        peer.send({"size": size})
+        while chunk := file.read(CHUNK_BYTES):
+            crc = zlib.crc32(chunk, crc)
+            peer.send_bytes(chunk)
+    return FileChecksum(size, crc)
+
+
+def _fetch_file(
+    path: Path,
+    request: channel.ControlMessage,
+    peers: Peers,
+    expected: FileChecksum | None,
+    *,
+    check: Callable[[bytes], object] | None = None,
+) -> None:
+    """Write the first intact answer of a peer to `path`. Without a checksum, `check` raises `ValueError` for damage."""
+    if expected is not None and shutil.disk_usage(path.parent).free < expected.size:
+        raise OSError(describe_write_error(ValueError(), path.parent, needed_bytes=expected.size))
+    errors = {}
+    for address in peers.addresses:
+        try:
+            chunks: Iterable[bytes] = _download(address, peers.key, request, expected)
+            if check is not None:
+                text = b"".join(chunks)
+                check(text)
+                chunks = [text]
+            return replace_file(path, chunks)
+        except (ConnectionError, ValueError) as error:
+            errors[address] = error
+    problems = "; ".join(f"{address}: {first_line(error)}" for address, error in errors.items())
+    message = f"no host has an intact {path.name} of {path.parent.name} ({problems})"
+    if all(isinstance(error, NotHeld) for error in errors.values()):
+        raise NotHeld(message)
+    raise ConnectionError(message)
+
+
 def _download(
-    address: str, key: str, snapshot: SnapshotId, name: str, expected: FileChecksum | None
+    address: str, key: str, request: channel.ControlMessage, expected: FileChecksum | None
 ) -> Iterator[bytes]:
     """Yield the bytes of a peer's file; raises `ConnectionError`, at the latest after the last, unless it is intact."""
+    max_bytes = MAX_RECORD_BYTES if expected is None else expected.size
+    received = 0
+    crc = 0
     try:
         with closing(channel.connect(address, bytes.fromhex(key), timeout_s=CONNECT_S)) as peer:
             peer.set_timeout(SILENT_S)
-            peer.send({"type": READ, "snapshot": str(snapshot), "file": name})
-            size, received, crc = (peer.receive() or {}).get("size"), 0, 0
-            if not isinstance(size, int):
-                raise ConnectionError("it is not there")
-            while received < size <= (MAX_RECORD_BYTES if expected is None else expected.size):
+            peer.send(request)
+            if (reply := peer.receive()) is None:
+                raise ConnectionError("the connection broke")
+            size = reply.get("size")
+            while isinstance(size, int) and received < size <= max_bytes:
                 if not (chunk := peer.receive_bytes()):
                     raise ConnectionError("the connection broke")
-                received, crc = received + len(chunk), zlib.crc32(chunk, crc)
+                received += len(chunk)
+                crc = zlib.crc32(chunk, crc)
                 report_progress()
                 yield chunk
     except OSError as error:
         raise ConnectionError(first_line(error)) from error
+    if not isinstance(size, int):
+        raise NotHeld("it is not there")
     if expected is not None and (received, crc) != expected:
-        raise ConnectionError("it is damaged")
+        raise NotHeld("it is damaged")
 
 
-def replace_file(path: Path, chunks: Iterable[bytes]) -> None:
+def replace_file(path: Path, chunks: Iterable[bytes | memoryview]) -> None:
     """Write a private file atomically. A process that is killed leaves one temporary file, which the next reuses."""
     temporary = path.with_name(f"{path.name}.tmp")
     try:

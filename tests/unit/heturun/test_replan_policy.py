@@ -98,6 +98,22 @@ def test_a_relaunch_must_repay_its_pause(pause_s: float, proposed: float, left_s
     assert training(pause_s=pause_s).repays(100, proposed, left_s=left_s) is pays
 
 
+@pytest.mark.parametrize(
+    ("proposed", "transfer_s", "left_s", "pays"),
+    [(150, 160, 1e9, True), (150, 180, 1e9, False), (300, 1200, 1900, True), (300, 1200, 1700, False)],
+)
+def test_a_relaunch_must_also_repay_its_transfer(proposed: float, transfer_s: float, left_s: float, pays: bool) -> None:
+    assert training(pause_s=30).repays(100, proposed, left_s=left_s, transfer_s=transfer_s) is pays
+
+
+def test_the_last_relaunch_s_transfer_is_not_charged_to_the_next() -> None:
+    state = training(pause_s=30).draining(1000, optional=True, transfer_s=500)
+    state, _ = state.ended(Ending(Cause.DRAINED, saved=True), 1001)
+    state = state.launched(None).training(frozenset(), 1530)
+    assert state.repays(100, 120)
+    assert not state.repays(100, 120, transfer_s=500)
+
+
 def steps_after(state: ReplanState, endings: list[Ending]) -> list[Step]:
     found = []
     for ending in endings:
