@@ -310,6 +310,7 @@ def computation_difference(job: Computation | None, own: Computation | None) -> 
             return "the data differ: it makes another batch of the same samples; give the same collator and tokenizer"
         return (
             f"what the model computes differs: with the same batch and weights, {name} is {distance:.1%} off the "
-            "job's; give the same script and arguments, such as lora_alpha, the model's config and the loss"
+            "job's; give the same script and arguments, such as lora_alpha, the model's config and the loss, and seed "
+            "random tensors that are not in the state dict"
         )
     return None
