@@ -19,6 +19,7 @@ import torch
 from safetensors.torch import load_file
 
 from pipeline.checkpointing import dcp
+from pipeline.cluster.version_check import version_string
 from tests.conftest import thorough
 from tests.helpers import replan_script
 from tests.helpers.local_hosts import LIMIT_S, RESUMED, STOPPED, Command, LocalHosts, local_hosts
@@ -108,6 +109,7 @@ def test_the_remedy_of_a_refused_host_continues_its_job(hosts: LocalHosts) -> No
     hosts.start("new", *remedy.split()).ends_with(0, "deleted job")
     hosts.join("guest").wait_for("waiting")
     launcher = hosts.launcher("new")
+    assert launcher.wait_for(r"adopted the job (\S+)")[1] == first.wait_for(r"job (\S+) is new")[1]
     assert int(launcher.wait_for(RESUMED)[1]) == step
     finish_like_a_plain_loop(hosts, launcher)
 
@@ -140,6 +142,22 @@ def test_a_requeue_on_an_empty_machine_resumes_the_shared_checkpoint_without_wai
     second = hosts.launcher("second", "--wait-for-hosts", "0")
     assert int(second.wait_for(r"Batch \[(\d+)\]")[1]) == step + 1
     finish_like_a_plain_loop(hosts, second)
+
+
+@thorough
+def test_a_host_joins_a_job_that_another_version_has_begun(hosts: LocalHosts) -> None:
+    first = hosts.launcher("first")
+    first.wait_for(TRAINS)
+    stop(first)
+    (state,) = hosts.states("first")
+    for record in (state / "job.json", hosts.folder / "job.key.unfinished"):
+        assert version_string() in record.read_text()
+        record.write_text(record.read_text().replace(version_string(), "0.0.1"))
+
+    launcher = hosts.launcher("first", "-w", "2")
+    launcher.wait_for(TRAINS)
+    hosts.join("guest").wait_for("joined the job")
+    finish_like_a_plain_loop(hosts, launcher)
 
 
 @pytest.fixture
