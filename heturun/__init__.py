@@ -6,6 +6,11 @@ Importing this package imports no torch; the API (`pipeline.api`) is loaded when
 import os
 from typing import TYPE_CHECKING
 
+from heturun.name_clash import exit_if_library_is_hidden
+
+exit_if_library_is_hidden()
+
+# ruff: noqa: E402
 from pipeline.core.extra_arguments import STARTED_FOR
 from pipeline.core.lazy_import import exports
 from pipeline.core.version import VERSION as __version__
