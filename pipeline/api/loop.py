@@ -45,6 +45,7 @@ from pipeline.checkpointing.resume import ResumeState
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
 from pipeline.core.log import get_logger, logging_rank
+from pipeline.data.epochs import DataPosition
 from pipeline.datasets.base import Split
 from pipeline.datasets.collate import Collate, Collator
 from pipeline.datasets.counting import Count
@@ -263,7 +264,9 @@ class Pipeline:
         with self._call():
             self._between_passes("batches").agree("batches")
             trainer, plan = self._rank.trainer, self._plan_of(data)
-            if not plan.steps:  # max_steps is reached
+            if plan.first == plan.end:
+                trainer.position = DataPosition(trainer.position.epoch + 1)
+            if not plan.steps:  # the epoch has no batch left, or max_steps is reached
                 return
             if (order := data.split.order) is not None:
                 order.restore(*self._stored_order)
@@ -307,12 +310,20 @@ class Pipeline:
                 self._start_on_batch(batch)
             rank = self._rank
             self._check_step()
-            inputs, weights = zip(*rank.data.weigh(self._split(batch)), strict=True)
+            parts = self._split(batch)
+            self._checkpoints.note_step(rank.trainer, self._global_batch(parts))
+            inputs, weights = zip(*rank.data.weigh(parts), strict=True)
             rank.before_step()
             self.metrics = rank.trainer.step(inputs, weights)
             if self._pass is not None:
                 self._pass.done = max(self._pass.done, self._pass.after_step)
             return self.metrics["loss"]
+
+    def _global_batch(self, parts: list[tuple[Any, int]]) -> int:
+        """Return the samples of a full step on all pipelines, given this one's micro-batches and their sizes."""
+        if self._has_own_batches and not self.settings.batch_sizes:
+            return sum(size for _, size in parts) * self.num_pipelines
+        return self.settings.global_batch_size(self.num_pipelines)
 
     def _split(self, batch: Any) -> list[tuple[Any, int]]:
         """Return the micro-batches of a step, with their numbers of samples."""
@@ -513,7 +524,7 @@ class Pipeline:
         with self._call():
             if self._started is not None:
                 self._between_passes("load").agree("load")
-            self._resume = self._checkpoints.read(Path(directory).expanduser(), scheduler, pipelines=self.num_pipelines)
+            self._resume = self._checkpoints.read(Path(directory).expanduser(), scheduler)
             self._stored_order = self._resume.position.epoch, stored_order(self._resume)
             if self._started is not None:
                 self._load_state()

@@ -8,15 +8,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from pipeline.checkpointing.directory import checkpoints, find_latest
-from pipeline.checkpointing.resume import ResumeState, find_resume_state
+from pipeline.checkpointing.resume import (
+    ResumeState,
+    find_resume_state,
+    global_batch_warning,
+    migrate_checkpoint_values,
+    stored_global_batch,
+)
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError, attempt
 from pipeline.settings import Settings
@@ -32,6 +39,20 @@ from pipeline.train.user_optimizer import UserOptimizerState, check_same_optimiz
 logger = get_logger(__name__, rank_zero_only=True)
 
 
+class _LoadedBatch(NamedTuple):
+    """The global batch of a checkpoint that was loaded.
+
+    Attributes:
+        is_recorded: otherwise `size` follows from the stored options, which do not describe a loop's own batches.
+        has_schedule: whether a scheduler was restored that counts steps.
+    """
+
+    folder: str
+    size: int
+    is_recorded: bool
+    has_schedule: bool
+
+
 class LoopCheckpoints:
     """Saves and reads one loop's checkpoints, and keeps it from writing among those of another run."""
 
@@ -40,6 +61,26 @@ class LoopCheckpoints:
         self._own: set[Path] = set()  # the directories that this loop has saved to or loaded from
         self._data: StoredFingerprint | None = None  # of the current training data; only first stages have it
         self._loaded: tuple[str, StoredFingerprint | None] = "", None  # a checkpoint and its data, until compared
+        self._loaded_batch: _LoadedBatch | None = None  # until the next step
+        self._global_batch = 0  # the largest since the start or the last load, since an epoch's last may be short
+
+    def note_step(self, trainer: SteppedTrainer, global_batch: int) -> None:
+        """Record a step's global batch for checkpoints, and warn if one that was just loaded had another."""
+        if global_batch > self._global_batch:
+            self._global_batch = global_batch
+            trainer.plan = replace(trainer.plan, global_batch=global_batch)
+        loaded = self._loaded_batch
+        self._loaded_batch = None
+        follows_options = global_batch == trainer.settings.global_batch_size(trainer.world.num_pipelines)
+        if loaded is None or not (loaded.is_recorded or follows_options):
+            return
+        if warning := global_batch_warning(loaded.size, global_batch, folder=loaded.folder):
+            logger.warning(warning)
+            if loaded.has_schedule:
+                logger.warning(
+                    "warning: pipe.load: the scheduler keeps its stored size and step count, although an epoch has "
+                    "another number of steps now; to size it anew, load without scheduler= and step it to the position"
+                )
 
     def note_data(self, trainer: SteppedTrainer, train: Split) -> None:
         """Take the fingerprint of new training data, and warn if a checkpoint that was just loaded had others."""
@@ -71,7 +112,7 @@ class LoopCheckpoints:
                 "run with pipe.load, or give another directory"
             )
 
-    def read(self, directory: Path, scheduler: LRScheduler | None, *, pipelines: int) -> ResumeState:
+    def read(self, directory: Path, scheduler: LRScheduler | None) -> ResumeState:
         """Restore the scheduler and the optimiser's groups from the newest checkpoint, and return that.
 
         Raises:
@@ -82,7 +123,7 @@ class LoopCheckpoints:
         if find_latest(directory) is None:
             raise UserError(f"pipe.load: there is no checkpoint in {directory}; give a directory of pipe.save")
         resume = find_resume_state(str(directory), self._settings, samples=None)
-        values = dcp.read_values(resume.folder)
+        values = migrate_checkpoint_values(dcp.read_values(resume.folder))
         states = values["states"]
         check_same_optimizer(states, self._optimizer, directory=resume.folder)
         if resume.position.samples and (seed := resume.settings["seed"]) != self._settings.seed:
@@ -97,13 +138,7 @@ class LoopCheckpoints:
                     f"pipe.load: {resume.folder} was saved with {stored.get('class', 'no scheduler')}, not with "
                     f"{type(scheduler).__name__}; give pipe.save and pipe.load the same scheduler="
                 )
-            if not isinstance(scheduler, ReduceLROnPlateau) and values["pipelines"] != pipelines:
-                logger.warning(
-                    f"warning: pipe.load: {resume.folder} was saved on {values['pipelines']} pipeline(s), this job has "
-                    f"{pipelines}; the scheduler keeps its stored size and step count, although an epoch may have "
-                    "another number of steps now; to size it anew, load without scheduler= and step it to the position"
-                )
-            elif _is_resized(scheduler, stored["state"]):
+            if _is_resized(scheduler, stored["state"]):
                 logger.warning(
                     f"warning: pipe.load: the script's {stored['class']} has other arguments than that of "
                     f"{resume.folder}, which replace them; to keep the script's, load without scheduler="
@@ -113,6 +148,13 @@ class LoopCheckpoints:
         _set_options(optimizer, decode(states[UserOptimizerState.name]["groups"], like=_options_of(optimizer)))
         self._own.add(Path(resume.folder).resolve().parent)
         self._loaded = resume.folder, values.get("fingerprint")
+        self._global_batch = 0
+        self._loaded_batch = _LoadedBatch(
+            folder=resume.folder,
+            size=stored_global_batch(values),
+            is_recorded=values.get("global_batch") is not None,
+            has_schedule=scheduler is not None and not isinstance(scheduler, ReduceLROnPlateau),
+        )
         return resume
 
     def weights(self, resume: ResumeState) -> dict[str, Tensor]:

@@ -1,6 +1,7 @@
 """Find the checkpoint that a run resumes, and check that the run may continue from it.
 
     checkpoint.json     settings, number of training samples     compared with this run's
+                        global batch                             may change, with a warning
                         position: epoch, samples done in it      the rest of that epoch is batched again
                         updates                                  counting continues; the learning rate follows the epoch
 
@@ -13,14 +14,17 @@ import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 from pipeline.checkpointing.migrations import migrate_settings
+from pipeline.core.log import get_logger
 from pipeline.data.epochs import DataPosition
 from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
 from pipeline.models.bert_config import read_shape, shape_of
 from pipeline.settings import Settings, default_settings, option
+
+logger = get_logger(__name__)
 
 WEIGHTS = "its weights"
 MUST_MATCH: Mapping[str, str] = MappingProxyType(  # field of Settings -> the part of a checkpoint that depends on it
@@ -33,7 +37,6 @@ MUST_MATCH: Mapping[str, str] = MappingProxyType(  # field of Settings -> the pa
         "optimizer": "its optimiser state",
         "dataset": "its position in the data",
         "sequence_length": "its position in the data",
-        "batch_size": "its position in the data",
         "seed": "its position in the data",
     }
 )
@@ -43,9 +46,10 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
             "placement",
             "partition",
         ): "stages find their weights by name; the rest of the current epoch is divided among the new pipelines",
+        ("batch_size", "accumulate"): "another [global batch](#the-global-batch) gives a warning",
         ("epochs", "max_steps"): "the learning rate follows the new schedule, from the epoch that was reached",
-        ("pipeline", "microbatches", "accumulate"): "they apply from the next batch; `fit` and `Pipeline` keep the "
-        "checkpoint's number of micro-batches unless one is given",
+        ("pipeline", "microbatches"): "they apply from the next batch; `fit` and `Pipeline` keep the "
+        "checkpoint's micro-batches unless a number is given",
         (
             "learning_rate",
             "lr_schedule",
@@ -101,13 +105,33 @@ class ResumeState:
         return cls(values["folder"], position, values["updates"], values.get("settings", {}), damaged)
 
 
+class Batching(NamedTuple):
+    """How a run's data depend on its batch size.
+
+    Attributes:
+        drops_last: an epoch is cut to whole global batches.
+        sets_order: each pipeline reads its own data, which are interleaved batch by batch.
+    """
+
+    drops_last: bool = False
+    sets_order: bool = False
+
+
+INDEPENDENT = Batching()
+
+
 def find_resume_state(
-    directory: str, settings: Settings, *, samples: int | None, pipelines: int | None = None
+    directory: str,
+    settings: Settings,
+    *,
+    samples: int | None,
+    pipelines: int | None = None,
+    batching: Batching = INDEPENDENT,
 ) -> ResumeState:
     """Return the newest checkpoint in `directory`, if this run may resume it.
 
     Args:
-        samples: the size of the training set; None for an evaluation, where only the weights have to fit.
+        samples: those of an epoch, before any is dropped; None where only the weights have to fit.
         pipelines: this run's, if they are known.
 
     Raises:
@@ -117,7 +141,7 @@ def find_resume_state(
 
     folder = dcp.latest(directory)
     values = migrate_checkpoint_values(dcp.read_values(folder))
-    check_same(values, settings, samples=samples, folder=str(folder), pipelines=pipelines)
+    check_same(values, settings, samples=samples, folder=str(folder), pipelines=pipelines, batching=batching)
     return ResumeState(str(folder), DataPosition(**values["position"]), values["updates"], values["settings"])
 
 
@@ -145,14 +169,17 @@ def resume_invariants(settings: Settings) -> dict[str, Any]:
 
 
 def check_same(
-    values: Mapping[str, Any], settings: Settings, *, samples: int | None, folder: str, pipelines: int | None = None
+    values: Mapping[str, Any],
+    settings: Settings,
+    *,
+    samples: int | None,
+    folder: str,
+    pipelines: int | None = None,
+    batching: Batching = INDEPENDENT,
 ) -> None:
-    """Raise `UserError` unless a run with these settings and `samples` may resume a checkpoint with these `values`."""
-    was, now = values["same"], resume_invariants(settings)
-    if settings.batch_sizes or values.get("settings", {}).get("batch_sizes"):
-        now["batch_size"] = was["batch_size"]  # only the sum must match
-        if samples is not None:
-            _check_same_global_batch(values, settings, directory=folder, pipelines=pipelines)
+    """Raise `UserError` unless this run may resume a checkpoint with these `values`; warn if its updates differ."""
+    was = values["same"]
+    now = resume_invariants(settings)
     for name, meaning in MUST_MATCH.items():
         matters = samples is not None or meaning == WEIGHTS
         if matters and name in was and was[name] != now[name]:
@@ -161,25 +188,65 @@ def check_same(
                 f"{folder} was written with {option(name)} {_shown(was[name])}, this run has {_shown(now[name])}, "
                 f"which does not fit {meaning}; give the same value{only_weights}"
             )
-    if samples is not None and values["samples"] != samples:
+    if samples is None:
+        return
+    _check_same_samples(values, settings, samples=samples, batching=batching, folder=folder)
+    if pipelines is None:
+        return
+    global_batch = settings.global_batch_size(pipelines) * settings.accumulate
+    if warning := global_batch_warning(stored_global_batch(values), global_batch, folder=folder):
+        logger.warning(warning)
+    stored_size = max(_stored_batch_sizes(values))
+    if settings.scale_lr != "none" and stored_size != settings.nominal_batch_size:
+        logger.warning(
+            f"warning: --scale-lr takes --learning-rate for that of one batch, which had {stored_size} samples in "
+            f"{folder} and has {settings.nominal_batch_size} now; give the rate for that size"
+        )
+
+
+def _check_same_samples(
+    values: Mapping[str, Any], settings: Settings, *, samples: int, batching: Batching, folder: str
+) -> None:
+    is_same_size = values["samples"] == samples
+    if batching.drops_last and "global_batch" not in values:  # up to 0.2.0, the size was stored after the cut
+        is_same_size |= values["samples"] == samples - samples % sum(_stored_batch_sizes(values))
+    if batching.sets_order and (values["position"]["samples"] or not is_same_size):
+        stored_size = values["settings"]["batch_size"]
+        if stored_size != settings.batch_size:
+            raise UserError(
+                f"{folder} was written with --batch-size {stored_size}, this run has {settings.batch_size}, which "
+                "changes the part of the data that each pipeline reads; give the same value, or --init to load the "
+                "weights only"
+            )
+    if not is_same_size:
         raise UserError(
             f"{folder} was written over {values['samples']} training samples, this run has {samples}; "
             "give the same data, or --init to load the weights only"
         )
 
 
-def _check_same_global_batch(
-    values: Mapping[str, Any], settings: Settings, *, directory: str, pipelines: int | None
-) -> None:
+def _stored_batch_sizes(values: Mapping[str, Any]) -> list[int]:
+    """Return --batch-size for each pipeline of the run that wrote a checkpoint."""
     stored = values["settings"]
-    sizes = stored.get("nominal_batch_sizes") or stored["batch_sizes"]
-    sizes = sizes or [stored["batch_size"]] * values.get("data", values)["pipelines"]
-    pipelines = len(settings.batch_sizes) if settings.batch_sizes else pipelines
-    if pipelines is not None and (total := settings.global_batch_size(pipelines)) != sum(sizes):
-        raise UserError(
-            f"{directory} was written with --batch-size {','.join(map(str, sizes))}, {sum(sizes)} samples in all, this "
-            f"run has {total}; give sizes with the same sum, or --init to load the weights only"
-        )
+    if sizes := stored.get("nominal_batch_sizes") or stored["batch_sizes"]:
+        return list(sizes)
+    pipelines: int = values.get("data", values)["pipelines"]
+    return [stored["batch_size"]] * pipelines
+
+
+def stored_global_batch(values: Mapping[str, Any]) -> int:
+    """Return the samples per update of a checkpoint's run; up to 0.2.0, only its options tell."""
+    return int(values.get("global_batch") or sum(_stored_batch_sizes(values)) * values["settings"]["accumulate"])
+
+
+def global_batch_warning(stored: int, global_batch: int, *, folder: str) -> str:
+    """Return the warning for a resume that changes the samples per update, else ""."""
+    if stored == global_batch:
+        return ""
+    return (
+        f"warning: the global batch changes from {stored} in {folder} to {global_batch}, and with it the updates and "
+        f"their number; to continue the same training, make batch size x pipelines x accumulation {stored}"
+    )
 
 
 def _shown(value: Any) -> str:

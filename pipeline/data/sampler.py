@@ -126,9 +126,11 @@ class TrainSampler:
         order: replaces the random `epoch_order`.
         every_sample: train the last batch of an epoch whole, unless it has fewer than `min_samples` samples.
         tail: decides what is trained of the last batch, in place of `pipelines` and `microbatches`.
+        resumed_samples: if `size` was cut to whole batches, the samples after `start_position` in its epoch. They are
+            whole batches too, so after a change of the global batch they may end before or after `size`.
 
     Raises:
-        UserError: too few samples for one batch per pipeline, or a batch too small for its micro-batches.
+        UserError: too few samples for a batch, or a batch too small for its micro-batches.
     """
 
     size: int
@@ -144,6 +146,7 @@ class TrainSampler:
     batch_sizes: tuple[int, ...] | None = None
     every_sample: bool = False
     tail: Tail | None = None
+    resumed_samples: int | None = None
 
     def __post_init__(self) -> None:
         _check_positive(batch_size=self.batch_size, microbatches=self.microbatches)
@@ -151,6 +154,13 @@ class TrainSampler:
         smallest = min(self.batch_sizes or (self.batch_size,))
         if smallest < self._least_share:
             raise UserError(self._too_small(smallest))
+        if self.every_sample and not self.drop_last:
+            if self.size < self.min_samples:
+                raise UserError(
+                    f"an epoch has {self.size} training sample(s), but the model needs {self.min_samples} or more in "
+                    "a batch; give more data"
+                )
+            return
         if self.batch_sizes and self.size < self._global_batch:
             raise UserError(
                 f"{self.size} training samples are fewer than the {self._global_batch} of one batch for each pipeline; "
@@ -226,8 +236,16 @@ class TrainSampler:
     @cached_property
     def first_batch(self) -> int:
         """The number of the first batch after `start_position`."""
-        left = self._batches(self.size - self.start_position.samples)
-        return (self.start_position.epoch + 1) * self.batches_per_epoch - left
+        samples = self.resumed_samples
+        if samples is None:
+            samples = max(0, self.size - self.start_position.samples)
+        return (self.start_position.epoch + 1) * self.batches_per_epoch - self._batches(samples)
+
+    def _batch_samples(self, before: int) -> int:
+        """Return the samples that are there for the global batch after `before` samples of the epoch."""
+        if self.resumed_samples is not None:
+            return self._global_batch
+        return min(self._global_batch, self.size - before)
 
     def position(self, batch: int) -> DataPosition:
         """Return the position in the data before `batch`."""
@@ -255,12 +273,12 @@ class TrainSampler:
     def joint_length(self, batch: int) -> int:
         """Return the samples of all pipelines that have a batch of this number."""
         before = self._before(batch)
-        return min(self.size - before, sum(self._lengths(before)))
+        return min(self._batch_samples(before), sum(self._lengths(before)))
 
     def is_unequal(self, batch: int) -> bool:
         """Whether `every_sample` or `tail` gives the pipelines different shares of `batch`."""
         before = self._before(batch)
-        if not (self.every_sample or self.tail) or self.size - before >= self._global_batch:
+        if not (self.every_sample or self.tail) or self._batch_samples(before) == self._global_batch:
             return False
         return len({self._share(before, pipeline)[1:] for pipeline in range(self.pipelines)}) > 1
 
@@ -275,7 +293,8 @@ class TrainSampler:
 
     def _share(self, before: int, pipeline: int, *, keep_tail: bool = False) -> _Share:
         """Return a pipeline's share of the batch that follows `before` samples of the epoch."""
-        samples, enough = min(self._global_batch, self.size - before), self._least_share
+        samples = self._batch_samples(before)
+        enough = self._least_share
         if self.tail and not self.every_sample and samples < self._global_batch:
             samples -= samples % self.tail.multiple
         if self.batch_sizes and samples >= enough * self.pipelines:

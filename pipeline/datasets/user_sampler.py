@@ -133,17 +133,27 @@ class SamplerOrder:
         first_epoch: the epoch of the sampler's first iteration. Skipped epochs are drawn too, for one that has state.
 
     Attributes:
+        untrimmed_size: the number of indices that the sampler yields.
         size: the length of an epoch.
     """
 
-    def __init__(self, sampler: Any, samples: int, *, seed: int, multiple: int = 1, first_epoch: int = 0) -> None:
+    def __init__(
+        self, sampler: Any, samples: int, *, seed: int, multiple: int | None = None, first_epoch: int = 0
+    ) -> None:
         self._sampler, self._samples, self._seed, self._next = sampler, samples, seed, first_epoch
         self._name = type(sampler).__name__
         self._fixed: dict[int, Tensor] = {}  # shared between the ranks, or restored
         self._drawn: dict[int, Tensor] = {}  # the latest few
         self._length = len(sampler) if hasattr(sampler, "__len__") else None
         self._length = len(self._draw(first_epoch)) if self._length is None else self._length
-        self.size = self._length // multiple * multiple or self._length
+        self._multiple = multiple or 1
+        self.drops_last = multiple is not None
+        self.untrimmed_size = self._length
+        self.size = self.samples_after(0)
+
+    def samples_after(self, done: int) -> int:
+        """Return how many samples an epoch trains after its first `done`, which need not be whole batches."""
+        return max(0, self.untrimmed_size - done) // self._multiple * self._multiple
 
     def __call__(self, size: int, *, epoch: int, seed: int) -> Tensor:
         return self._fixed[epoch] if epoch in self._fixed else self._draw(epoch)

@@ -46,9 +46,9 @@ from pipeline.replicas.static import StaticReplicas
 from pipeline.report.training_log import NullTrainingLog, TrainingLog
 from pipeline.settings import Settings
 from pipeline.stage.stage import Stage
-from pipeline.train.data_check import StoredFingerprint, check_resumed_data, note_trained_data
+from pipeline.train.data_check import StoredFingerprint, check_resumed_data, note_trained_data, stored_fingerprint
 from pipeline.train.output_paths import rescue_weights
-from pipeline.train.plan import RunPlan, Task, sampler_order
+from pipeline.train.plan import RunPlan, Task, batching_of, sampler_order, untrimmed_size
 from pipeline.train.stateful import States, WeightsState, kind_of
 from pipeline.train.stream_state import stream_bookmark
 from pipeline.train.user_optimizer import check_same_optimizer, without_optimizer
@@ -61,11 +61,12 @@ UNAVERAGED = "unaveraged."  # prefix of the tensors of `StaticReplicas.unaverage
 
 
 def broadcast_resume_state(
-    settings: Settings, collectives: Collectives, *, samples: int | None, fingerprint: StoredFingerprint | None = None
+    settings: Settings, collectives: Collectives, *, task: Task | None, fingerprint: StoredFingerprint | None = None
 ) -> ResumeState | None:
     """Return where the run resumes, or None for a new run. The leader reads it, so that all ranks agree.
 
     Args:
+        task: what the run trains; None for an evaluation.
         fingerprint: of the training data, on the leader.
 
     Raises:
@@ -76,7 +77,7 @@ def broadcast_resume_state(
     collectives.connect()
     found: Any = None
     if collectives.is_leader and not collectives.joined_late:
-        found = attempt(lambda: _find(settings, samples, collectives.world.num_pipelines, fingerprint))
+        found = attempt(lambda: _find(settings, task, collectives.world.num_pipelines, fingerprint))
     found = collectives.broadcast_from_zero(found)
     if found is None:
         return None
@@ -101,7 +102,7 @@ def _at_own_paths(resume: ResumeState, settings: Settings, *, is_own: bool) -> R
 
 
 def _find(
-    settings: Settings, samples: int | None, pipelines: int, fingerprint: StoredFingerprint | None
+    settings: Settings, task: Task | None, pipelines: int, fingerprint: StoredFingerprint | None
 ) -> dict[str, Any] | None:
     from pipeline.checkpointing import dcp
 
@@ -112,10 +113,18 @@ def _find(
         return None
     for warning in warnings:
         logger.warning(f"warning: {warning}")
-    resume = find_resume_state(path, settings, samples=samples, pipelines=pipelines)
-    if all(resume.settings.get(name) == getattr(settings, name) for name in ("image_size", "vocab")):
-        stored = dcp.read_values(resume.folder).get("fingerprint")
-        check_resumed_data(stored, fingerprint, directory=resume.folder, run=run_of(Path(resume.folder)))
+    if task is None:
+        resume = find_resume_state(path, settings, samples=None)
+    else:
+        samples = untrimmed_size(task.train)
+        batching = batching_of(settings, task)
+        resume = find_resume_state(path, settings, samples=samples, pipelines=pipelines, batching=batching)
+        values = dcp.read_values(resume.folder)
+        if values.get("samples", samples) != samples:  # up to 0.2.0, it covered only what drop_last had left
+            fingerprint = stored_fingerprint(task.train, values["samples"])
+        if all(resume.settings.get(name) == getattr(settings, name) for name in ("image_size", "vocab")):
+            run = run_of(Path(resume.folder))
+            check_resumed_data(values.get("fingerprint"), fingerprint, directory=resume.folder, run=run)
     is_own = settings.checkpoint is not None and Path(resume.folder).parent == Path(settings.checkpoint)
     return replace(resume, damaged=damaged).to_values() | {"is_own": is_own}
 
@@ -399,7 +408,8 @@ class CheckpointManager:
             "states": self._states.values(),
             "settings": self._settings.to_values() | {"init": self._stage.origins.source},
             "same": self._invariants,
-            "samples": self._task.train.size,
+            "samples": untrimmed_size(self._task.train),
+            "global_batch": self._plan.global_batch,
             "fingerprint": self._plan.fingerprint,
             "stream": stream_bookmark(self._task.train, position),
             "threads": torch.get_num_threads(),

@@ -159,9 +159,15 @@ def _difference(reference: dict[str, Any], mine: dict[str, Any]) -> str | None:
     return None
 
 
-def stored_fingerprint(train: Split) -> StoredFingerprint | None:
-    """Return the fingerprint of the training data for checkpoints, or None if one of its samples cannot be read."""
-    size = min(train.size, STORED_STREAM_SAMPLES) if is_stream(train) else train.size
+def stored_fingerprint(train: Split, samples: int | None = None) -> StoredFingerprint | None:
+    """Return the fingerprint of the training data for checkpoints, or None if one of its samples cannot be read.
+
+    Args:
+        samples: how many it covers, in place of the split's size.
+    """
+    size = train.size if samples is None else samples
+    if is_stream(train):
+        size = min(size, STORED_STREAM_SAMPLES)
 
     def read(index: int) -> list[DataFingerprint]:
         report_progress()

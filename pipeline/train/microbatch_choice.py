@@ -47,7 +47,7 @@ def with_microbatches(
     """
     if not settings.chooses_microbatches:
         return settings
-    kept = _kept(settings, stored, workers=max(memory.world.placement.depths))
+    kept = _kept_size(settings, stored, workers=max(memory.world.placement.depths))
     count, reason = kept or memory.ask_leader(collectives, lambda: _choose(settings, memory))
     schedule_of(settings.pipeline).check_microbatches(count, workers=max(memory.world.placement.depths))
     logger.info(f"{count} micro-batch{'es' * (count > 1)} a batch, {reason}; --microbatches sets another number")
@@ -64,6 +64,17 @@ def _kept(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Cho
     count = stored_microbatches(stored) if stored and not settings.nominal_batch_sizes else None  # shares have changed
     is_possible = count is not None and _fewest(settings, workers) <= count <= settings.smallest_batch_size
     return (count, "as in the checkpoint") if count is not None and is_possible else None
+
+
+def _kept_size(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Choice | None:
+    """Under another --batch-size, keep the size of the micro-batches, on which memory and BatchNorm depend."""
+    count = stored_microbatches(stored) if stored else None
+    if count is None or stored["batch_size"] == settings.batch_size or stored["batch_sizes"] or settings.batch_sizes:
+        return _kept(settings, stored, workers=workers)
+    count, rest = divmod(count * settings.batch_size, stored["batch_size"])
+    if rest or count < _fewest(settings, workers):
+        return None
+    return count, "as large as in the checkpoint"
 
 
 def _fewest(settings: Settings, workers: int) -> int:

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from pipeline.checkpointing.resume import ResumeState
+from pipeline.checkpointing.resume import Batching, ResumeState
 from pipeline.core.actions import Op
 from pipeline.core.config.base import FIT
 from pipeline.core.log import STDOUT, get_logger
@@ -72,6 +72,12 @@ def is_stream(split: Split) -> bool:
 def sampler_order(split: Split) -> SamplerOrder | None:
     """Return the order of a split that a user's sampler draws from."""
     return getattr(split, "order", None)
+
+
+def untrimmed_size(split: Split) -> int:
+    """Return the samples of an epoch before `drop_last` cuts it to whole batches."""
+    order = sampler_order(split)
+    return split.size if order is None else order.untrimmed_size
 
 
 @dataclass(frozen=True)
@@ -171,6 +177,7 @@ class RunPlan:
     step_schedule: StepSchedule
     ties: tuple[Tie, ...]
     pipelines: int
+    global_batch: int | None = None  # the samples of an update, for checkpoints
     min_samples: int = 1  # the fewest samples in a micro-batch
     resume: ResumeState | None = None
     fingerprint: list[Any] | None = None  # of the training data, for checkpoints; only first stages have it
@@ -274,6 +281,7 @@ def plan_run(
         step_schedule=step_schedule,
         ties=ties,
         pipelines=pipelines,
+        global_batch=settings.global_batch_size(pipelines) * settings.accumulate,
         min_samples=min_samples,
         resume=resume,
         unequal=unequal,
@@ -298,9 +306,17 @@ def _first_sampler(
     settings: Settings, task: Task, position: DataPosition, *, pipelines: int, min_samples: int
 ) -> TrainSampler:
     """Return the sampler of pipeline 0, whose batches number the steps, and warn of samples that are left out."""
-    size, counted = samples_read(settings, task.train.size, pipelines=pipelines), settings.counted_pipelines(pipelines)
+    size = samples_read(settings, task.train.size, pipelines=pipelines)
     _warn_of_unread_samples(settings, size, task.train.size)
-    data = make_sampler(settings, size, pipelines=counted, pipeline=0, min_samples=min_samples, start_position=position)
+    data = make_sampler(
+        settings,
+        size,
+        pipelines=settings.counted_pipelines(pipelines),
+        pipeline=0,
+        min_samples=min_samples,
+        start_position=position,
+        order=sampler_order(task.train),
+    )
     if data.left_out:
         logger.warning(data.left_out, extra=STDOUT)
     return data
@@ -356,14 +372,34 @@ def _warn_of_unread_samples(settings: Settings, size: int, total: int) -> None:
         )
 
 
+def batching_of(settings: Settings, task: Task) -> Batching:
+    """Return how the training data depend on the batch size."""
+    order = sampler_order(task.train)
+    is_read_in_streams = bool(getattr(task.train, "places", 0))
+    return Batching(
+        drops_last=order is not None and order.drops_last,
+        sets_order=settings.partition_data != "random" or task.order is not None or is_read_in_streams,
+    )
+
+
 def _check_batch_sizes(settings: Settings, task: Task, *, pipelines: int) -> None:
-    settings.global_batch_size(pipelines)
-    own_data = settings.partition_data != "random" or task.order is not None or getattr(task.train, "places", False)
-    if settings.unequal_batches and own_data:
+    global_batch = settings.global_batch_size(pipelines)
+    if not batching_of(settings, task).sets_order:
+        return
+    if task.train.size < global_batch:
+        raise _no_whole_batch(task.train.size, global_batch)
+    if settings.unequal_batches:
         raise UserError(
             f"{settings.shares_option}: every pipeline has an equal part of the data to itself here "
             "(--partition-data, or a text read in order); give one number for all"
         )
+
+
+def _no_whole_batch(size: int, global_batch: int) -> UserError:
+    return UserError(
+        f"{size} training samples are fewer than one batch of {global_batch} for all pipelines, and each needs whole "
+        "batches of its own data here; give more data, or a smaller --batch-size"
+    )
 
 
 def check_stream(settings: Settings, train: Split) -> None:
@@ -494,7 +530,10 @@ def samples_read(settings: Settings, size: int, *, pipelines: int) -> int:
     """Return the samples per epoch: all `size`, or whole batches only if each pipeline has its own data."""
     if settings.partition_data == "random":
         return size
-    return whole_batches(size, together=settings.batch_size * pipelines)
+    global_batch = settings.batch_size * pipelines
+    if size < global_batch:
+        raise _no_whole_batch(size, global_batch)
+    return whole_batches(size, together=global_batch)
 
 
 def partitioned_order(settings: Settings, train: Split, *, pipelines: int, team: int) -> EpochOrder | None:
@@ -526,6 +565,11 @@ def make_sampler(
     order: EpochOrder | None = None,
 ) -> TrainSampler:
     """Return the training sampler of one pipeline, starting at a position in the data."""
+    batch_sizes = settings.batch_sizes if settings.unequal_batches else None
+    fills_a_batch = size >= sum(batch_sizes or (settings.batch_size,) * pipelines)
+    resumed_samples = None
+    if isinstance(order, SamplerOrder) and order.drops_last:
+        resumed_samples = order.samples_after(start_position.samples)
     return TrainSampler(
         size=size,
         batch_size=settings.batch_size,
@@ -536,8 +580,9 @@ def make_sampler(
         seed=settings.seed,
         start_position=start_position,
         order=order,
-        batch_sizes=settings.batch_sizes if settings.unequal_batches else None,
-        every_sample=settings.every_sample,
+        batch_sizes=batch_sizes,
+        every_sample=settings.every_sample or not fills_a_batch,
+        resumed_samples=resumed_samples,
         tail=_nominal_tail(settings, pipelines=pipelines),
     )
 

@@ -9,15 +9,16 @@ from pipeline.checkpointing.resume import find_resume_state
 from pipeline.checkpointing.selection import select_checkpoint
 from pipeline.core.log import get_logger
 from pipeline.settings import Settings
-from pipeline.train.plan import Task
+from pipeline.train.plan import Task, batching_of, untrimmed_size
 
 logger = get_logger(__name__, rank_zero_only=True)
 
 
-def check_weights(settings: Settings, task: Task, *, elsewhere: bool = False) -> None:
+def check_weights(settings: Settings, task: Task, *, pipelines: int | None = None, elsewhere: bool = False) -> None:
     """Log which weights a run with these settings would start from.
 
     Args:
+        pipelines: those of the job, if they are known.
         elsewhere: whether the job will run on other hosts, which may have files that this one lacks.
 
     Raises:
@@ -33,8 +34,9 @@ def check_weights(settings: Settings, task: Task, *, elsewhere: bool = False) ->
         flag = "--init" if directory is None else "--resume"
         logger.info(f"{flag} {path}: not checked, since this host has no such path")
     elif directory is not None:
-        samples = None if settings.evaluate else task.train.size
-        resume = find_resume_state(directory, settings, samples=samples)
+        samples = None if settings.evaluate else untrimmed_size(task.train)
+        batching = batching_of(settings, task)
+        resume = find_resume_state(directory, settings, samples=samples, pipelines=pipelines, batching=batching)
         logger.info(f"a run would resume from {resume.folder} after {resume.updates} updates")
     else:
         source = open_source(path, task.model.config)

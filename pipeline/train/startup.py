@@ -54,7 +54,7 @@ from pipeline.train.lr.schedules import muon_matrices, with_scaled_lr
 from pipeline.train.microbatch_choice import with_microbatches
 from pipeline.train.output_paths import check_outputs_writable, rank_outputs
 from pipeline.train.partitioning import choose_partitions, resolve_partitions
-from pipeline.train.plan import NO_SLOWDOWNS, RunPlan, Task, plan_run, with_launch_order
+from pipeline.train.plan import NO_SLOWDOWNS, RunPlan, Task, plan_run, untrimmed_size, with_launch_order
 from pipeline.train.precision import warn_of_emulated_bfloat16
 from pipeline.train.preflight import check_weights
 from pipeline.train.profiling.memory_check import check_memory, log_memory_estimate
@@ -166,9 +166,8 @@ def plan_and_check(
     if settings.requires_encryption:
         check_encryption(settings, collectives)
     stores = trains and world.stage == 0 and (settings.saves_state or settings.resume is not None)
-    fingerprint = stored_fingerprint(task.train) if stores else None
-    samples = task.train.size if trains else None
-    resume = broadcast_resume_state(settings, collectives, samples=samples, fingerprint=fingerprint)
+    fingerprint = stored_fingerprint(task.train, untrimmed_size(task.train)) if stores else None
+    resume = broadcast_resume_state(settings, collectives, task=task if trains else None, fingerprint=fingerprint)
     memory = MemoryModel(task, world)
     if trains:
         chunk_loss_if_short(settings, memory, collectives)
@@ -214,7 +213,7 @@ def plan_and_check(
 def dry_run(settings: Settings, task: Task, world: World) -> None:
     """Log the plan of the run and its memory estimate, without contacting other ranks or writing a file."""
     elsewhere = "HETURUN_ELSEWHERE" in os.environ
-    check_weights(settings, task, elsewhere=elsewhere)
+    check_weights(settings, task, pipelines=world.num_pipelines, elsewhere=elsewhere)
     if not elsewhere:
         warn_of_emulated_bfloat16(task, settings.amp, world, None)
     if settings.profile and not Path(settings.profile).exists():

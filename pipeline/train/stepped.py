@@ -40,7 +40,7 @@ from pipeline.train.build_replicas import plan_segments
 from pipeline.train.checkpoint_manager import CheckpointManager
 from pipeline.train.evaluator import Evaluated, describe_failure
 from pipeline.train.last_stages import transfer
-from pipeline.train.plan import RunPlan, Split, Task, with_stored_batching
+from pipeline.train.plan import RunPlan, Split, Task, untrimmed_size, with_stored_batching
 from pipeline.train.stateful import States, ValuesOnly
 from pipeline.train.validation import run_validation
 from pipeline.train.worker import Worker
@@ -165,6 +165,7 @@ class SteppedTrainer(Worker):
         endless = StepSchedule(batches_per_epoch=ENDLESS, epochs=1, validate_every=0)
         plan = replace(plan, settings=replace(plan.settings, snapshot_every=None))  # the caller says when
         plan = replace(plan, step_schedule=endless, spec=replace(plan.spec, batches_per_epoch=None))
+        plan = replace(plan, global_batch=None)  # the caller's steps show it
         self.least_samples = task.least_samples  # while the model is still whole
         super().__init__(plan, task, collectives, transport, slowdowns)
         self.steps, self.position = 0, START_OF_DATA
@@ -212,7 +213,9 @@ class SteppedTrainer(Worker):
         plan = replace(self.plan, min_samples=self.least_samples, resume=ResumeState("", self.position, self.steps))
         segments, sampler = plan_segments(plan, replace(self.task, train=data), self.collectives)
         first, end = sampler.first_batch, (self.position.epoch + 1) * sampler.batches_per_epoch
-        if first >= end:  # a checkpoint from the middle of an epoch of more data
+        # After a resume with larger batches, drop_last may leave nothing of the epoch, which is then an empty pass.
+        is_rest_dropped = sampler.resumed_samples == 0 and self.position.samples < untrimmed_size(data)
+        if first >= end and not is_rest_dropped:  # a checkpoint from the middle of an epoch of more data
             self.position = DataPosition(self.position.epoch + 1)
             return self.plan_pass(data)
         steps_left = max(0, (self.settings.max_steps or ENDLESS) - self.steps)

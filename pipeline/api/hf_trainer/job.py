@@ -178,6 +178,8 @@ class TrainerJob(Pipeline):
         with self.loss.undoing_records(), self._call():
             rank = self._rank
             trainer = rank.trainer
+            global_batch = self.settings.global_batch_size(self.num_pipelines) * self._accumulate
+            self._checkpoints.note_step(rank.trainer, global_batch)
             rank.before_step()
             if data is not self._compared_data:
                 self._compare_data(data, step)

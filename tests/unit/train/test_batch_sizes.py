@@ -75,7 +75,7 @@ def test_the_pipelines_together_read_the_joint_batch(size):
         assert parts == [interleaved_sampler(own[0]).indices(3 * batch + number) for number in range(3)]
 
 
-def test_resume_requires_the_same_global_batch_size():
+def test_resume_warns_of_another_global_batch_size(capsys):
     def resume(was, pipelines_were, now, pipelines):
         before = Settings(batch_size=was)
         values = {"same": resume_invariants(before), "settings": before.to_values(), "pipelines": pipelines_were}
@@ -84,9 +84,10 @@ def test_resume_requires_the_same_global_batch_size():
     resume((6, 2), 2, (3, 3, 2), 3)
     resume((6, 2), 2, 8, 1)
     resume(4, 2, (6, 2), 2)
+    assert "".join(capsys.readouterr()) == ""
     for case in [((6, 2), 2, (6, 4), 2), ((6, 2), 2, 6, 2), (6, 2, (6, 2), 2)]:
-        with pytest.raises(UserError, match="give sizes with the same sum"):
-            resume(*case)
+        resume(*case)
+        assert "the global batch changes" in "".join(capsys.readouterr())
 
 
 def test_a_plan_gives_a_slow_device_a_smaller_batch_and_simulates_it():

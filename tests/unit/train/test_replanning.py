@@ -74,7 +74,7 @@ def updates(settings, size, pipelines):
     ],
 )
 @pytest.mark.parametrize(("pipelines", "counts"), [(1, ()), (3, ()), (4, ()), (2, (7, 1)), (3, (2, 2, 2)), (2, (1, 1))])
-def test_a_relaunch_keeps_the_samples_and_the_rate_of_every_update(options, pipelines, counts):
+def test_a_relaunch_keeps_the_samples_and_the_rate_of_every_update(options, pipelines, counts, capsys):
     first = Settings(**{"batch_size": 8, "scale_lr": "linear", **options})
     later = relaunched(first, pipelines, microbatches=counts)
     for size in range(32, 48):
@@ -83,6 +83,7 @@ def test_a_relaunch_keeps_the_samples_and_the_rate_of_every_update(options, pipe
     for (was, count), (now, number) in [((first, 2), (later, pipelines)), ((later, pipelines), (first, 2))]:
         values = {"same": resume_invariants(was), "settings": was.to_values(), "pipelines": count, "samples": 9}
         check_same(values, now, samples=9, folder="ck", pipelines=number)
+    assert "warning" not in "".join(capsys.readouterr())
 
 
 def test_the_last_batch_stays_if_the_default_schedule_follows_the_layout():
@@ -133,7 +134,7 @@ def test_a_host_resumes_the_leaders_checkpoint_at_its_own_paths(monkeypatch, is_
     follower = SimpleNamespace(connect=lambda: None, is_leader=False, broadcast_from_zero=lambda _: found)
     settings = SimpleNamespace(resume="old", resume_directory="old", checkpoint="new", attempt=2)
     monkeypatch.setattr("pipeline.checkpointing.dcp.latest", lambda directory: f"{directory}/step-00000002")
-    resume = broadcast_resume_state(settings, follower, samples=8)
+    resume = broadcast_resume_state(settings, follower, task=None)
     assert resume.folder == f"{'new' if is_own else 'old'}/step-00000002"
     assert resume.damaged == (("new/replica-1/step-00000002",) if is_own else ())
 

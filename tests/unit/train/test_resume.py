@@ -178,8 +178,9 @@ def test_resume_rejects_changes_only_to_must_match_options(tmp_path: Path) -> No
     values = {"same": resume_invariants(one), "samples": 44}
     others: dict[str, Any] = {"epochs": 7, "pipeline": "gpipe", "microbatches": 8, "accumulate": 2, "amp": "bf16"}
     others |= {"learning_rate": 1.0, "momentum": 0.0, "lr_schedule": "poly", "preduce": True, "placement": "x"}
+    others |= {"batch_size": 16}
     check_same(values, dataclasses.replace(one, **others), samples=44, folder="ck")
-    for name, other in {"batch_size": 4, "seed": 1, "dataset": "digits", "model": "resnet34"}.items():
+    for name, other in {"seed": 1, "dataset": "digits", "model": "resnet34"}.items():
         with pytest.raises(UserError, match=f"with --{name.replace('_', '-')} "):
             check_same(values, dataclasses.replace(one, **{name: other}), samples=44, folder="ck")
 

@@ -179,11 +179,11 @@ def test_training_learns(tmp_path: Path) -> None:
     assert sum(curve[-6:]) / 6 < 0.7 * sum(curve[:6]) / 6
 
 
-def test_resume_with_other_batch_size_or_data_or_a_missing_directory_is_rejected(tmp_path: Path) -> None:
+def test_resume_with_another_seed_or_other_data_or_a_missing_directory_is_rejected(tmp_path: Path) -> None:
     kept = str(tmp_path / "kept")
     run_here(tmp_path, checkpoint=kept, max_steps=2)
-    with pytest.raises(UserError, match=r"written with --batch-size 8, this run has 4"):
-        run_here(tmp_path, resume=kept, batch_size=4)
+    with pytest.raises(UserError, match=r"written with --seed \d+, this run has 4"):
+        run_here(tmp_path, resume=kept, seed=4)
     with pytest.raises(UserError, match="over 44 training samples, this run has 45"):
         run_here(tmp_path, resume=kept, task={"train_size": 45})
     with pytest.raises(UserError, match="nowhere"):
