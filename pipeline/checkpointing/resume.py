@@ -101,7 +101,8 @@ class ResumeState:
 
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> ResumeState:
-        position, damaged = DataPosition(*values["position"]), tuple(values.get("damaged", ()))
+        position = DataPosition(*values["position"])
+        damaged = tuple(values.get("damaged", ()))
         return cls(values["folder"], position, values["updates"], values.get("settings", {}), damaged)
 
 
@@ -156,8 +157,13 @@ def checkpoint_partition(directory: str, pipeline: int | None = None) -> tuple[t
     from pipeline.checkpointing import dcp
 
     values = dcp.read_values(dcp.latest(directory))
-    counts = dict(enumerate(values.get("partitions", ()))).get(-1 if pipeline is None else pipeline)
-    return tuple(counts or values.get("partition", ())), migrate_settings(values["settings"])
+    partitions = values.get("partitions", ())
+    counts = None
+    if pipeline is not None and pipeline < len(partitions):
+        counts = partitions[pipeline]
+    if not counts:
+        counts = values.get("partition", ())
+    return tuple(counts), migrate_settings(values["settings"])
 
 
 def resume_invariants(settings: Settings) -> dict[str, Any]:
@@ -251,8 +257,9 @@ def global_batch_warning(stored: int, global_batch: int, *, folder: str) -> str:
 
 def _shown(value: Any) -> str:
     if isinstance(value, dict):
-        shape = default_shape()
-        return ", ".join(f"{name} {each}" for name, each in value.items() if each != shape.get(name)) or "bert-base's"
+        defaults = default_shape()
+        differences = [f"{name} {setting}" for name, setting in value.items() if setting != defaults.get(name)]
+        return ", ".join(differences) or "bert-base's"
     return str(value)
 
 
@@ -273,9 +280,15 @@ def migrate_checkpoint_values(values: Mapping[str, Any]) -> dict[str, Any]:
 
 def _from_first_release(values: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
     """Convert the values of release caf1492, which counted batches instead of samples and had no named states."""
-    data, batch_size = values["data"], settings["batch_size"]
-    microbatches = settings["microbatches"] or (min(4, batch_size) if settings["pipeline"] in ("gpipe", "1f1b") else 1)
-    plan = TrainSampler(
+    data = values["data"]
+    batch_size = settings["batch_size"]
+    if settings["microbatches"]:
+        microbatches = settings["microbatches"]
+    elif settings["pipeline"] in ("gpipe", "1f1b"):
+        microbatches = min(4, batch_size)  # that release's default
+    else:
+        microbatches = 1
+    sampler = TrainSampler(
         size=data["samples"], batch_size=batch_size, pipelines=data["pipelines"], microbatches=microbatches
     )
     skipped = values.get("skipped", 0)
@@ -285,7 +298,7 @@ def _from_first_release(values: Mapping[str, Any], settings: Mapping[str, Any]) 
     return {
         "states": states,
         **values,
-        "position": plan.position(values["batches"])._asdict(),
+        "position": sampler.position(values["batches"])._asdict(),
         "samples": data["samples"],
         "same": {},
     }
@@ -294,12 +307,13 @@ def _from_first_release(values: Mapping[str, Any], settings: Mapping[str, Any]) 
 def table_as_markdown() -> str:
     """Return the manual's table of the options that must match, and that may change, at a resume."""
     rows = ["| at a resume | |", "|---|---|"]
-    kept: dict[str, list[str]] = {}
+    flags_by_meaning: dict[str, list[str]] = {}
     for name, meaning in MUST_MATCH.items():
         if name != "task":
-            kept.setdefault(meaning, []).append(f"`{option(name)}`")
-    rows += [f"| {', '.join(names)} | must match: {meaning} would not fit |" for meaning, names in kept.items()]
-    rows += [
-        f"| {', '.join(f'`{option(n)}`' for n in names)} | may change: {what} |" for names, what in MAY_CHANGE.items()
-    ]
+            flags_by_meaning.setdefault(meaning, []).append(f"`{option(name)}`")
+    for meaning, flags in flags_by_meaning.items():
+        rows.append(f"| {', '.join(flags)} | must match: {meaning} would not fit |")
+    for names, effect in MAY_CHANGE.items():
+        flags = [f"`{option(name)}`" for name in names]
+        rows.append(f"| {', '.join(flags)} | may change: {effect} |")
     return "\n".join(rows)
