@@ -43,8 +43,12 @@ def take_over() -> None:
         return
     import torch.distributed as dist
 
+    from pipeline.cluster.rendezvous import adopt_store
+
     _adapt(module)
     if dist.is_initialized():
+        me = identify(os.environ, hostname=socket.gethostname())
+        adopt_store(me, dist.distributed_c10d._get_default_store())
         dist.destroy_process_group()
     _make_single(module.PartialState())
 

@@ -25,7 +25,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
-from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
+from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from pipeline.cluster.authenticated_store import authenticated, job_key
 from pipeline.cluster.progress import BOARD, ProgressDeadline, SharedValues, StoreValues
@@ -248,6 +248,20 @@ def keep_serving(me: RankInfo, rendezvous: Rendezvous) -> None:
     """Leave the store at MASTER_PORT to this process's next run, whose ranks may connect before this one has let go."""
     if me.store_address is not None and me.rank == 0 and not me.external_store:
         _served[me.store_address] = rendezvous.unsigned
+
+
+def adopt_store(me: RankInfo, store: Store) -> None:
+    """Use the store of a process group that is about to end for the rendezvous, if it is served at MASTER_PORT.
+
+    Faster ranks may have connected to it already, and would lose their connection to a store that is replaced.
+    """
+    if me.store_address is None or me.rank != 0 or me.external_store:
+        return
+    while isinstance(store, PrefixStore):
+        store = store.underlying_store
+    if isinstance(store, TCPStore) and store.port == me.store_address[1]:
+        with BOARD.opening:
+            _served.setdefault(me.store_address, store)
 
 
 def share_progress(me: RankInfo, control: LauncherConnection | None) -> None:
