@@ -34,6 +34,7 @@ RELIED_ON = {  # the methods of Trainer that are overridden or called -> their p
     "_save_rng_state": "output_dir",
     "_load_best_model": "",
     "_load_from_checkpoint": "resume_from_checkpoint model",
+    "_issue_warnings_after_load": "load_result",
     "_load_optimizer_and_scheduler": "checkpoint",
 }
 MUST_CALL_SUPER = (  # an override of these would bypass the pipeline otherwise

@@ -40,6 +40,7 @@ from pipeline.api.hf_trainer.loss import TrainerLoss
 from pipeline.api.hf_trainer.snapshots import STATE_DIRECTORY, TrainerSnapshots
 from pipeline.api.hf_trainer.trl_metrics import trl_class
 from pipeline.api.job import join_job, report_uncaught_errors
+from pipeline.api.model_files import load_exported
 from pipeline.api.options import resolve_options
 from pipeline.api.own_module import replaced
 from pipeline.checkpointing.snapshots import snapshots_for
@@ -558,9 +559,21 @@ class Trainer(transformers.Trainer):
     def _load_from_checkpoint(self, resume_from_checkpoint: str, model: nn.Module | None = None) -> None:
         if self._snapshots is not None and resume_from_checkpoint == self._snapshots.resumed:
             return None  # the weights are loaded with the optimiser's state
-        if not self._is_started:
-            return super()._load_from_checkpoint(resume_from_checkpoint, model)
-        self._running.load_weights(resume_from_checkpoint)
+        if self._is_started:
+            return self._running.load_weights(resume_from_checkpoint)
+        warn = self._issue_warnings_after_load
+
+        def load_renamed_weights(load_result: Any) -> None:
+            """Load what `save_pretrained` has renamed or converted, such as ViT's layers; Trainer leaves that out."""
+            if not (load_result.missing_keys and load_result.unexpected_keys):
+                return warn(load_result)
+            try:
+                load_exported(self.model if model is None else model, Path(resume_from_checkpoint))
+            except UserError:  # the checkpoint does lack weights, which Trainer accepts
+                warn(load_result)
+
+        with replaced(self, _issue_warnings_after_load=load_renamed_weights):
+            super()._load_from_checkpoint(resume_from_checkpoint, model)
 
     @override
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:

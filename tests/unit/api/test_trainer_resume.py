@@ -1,0 +1,44 @@
+"""`heturun.Trainer` resumes checkpoints that have no state of heturun, with the weights that transformers renames."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+import transformers
+from torch.testing import assert_close
+
+import heturun
+
+pytest.importorskip("accelerate")
+pytest.importorskip("transformers", minversion="5.27")
+
+SIZES = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 32}
+
+
+def vit():
+    config = transformers.ViTConfig(image_size=4, patch_size=2, initializer_range=0.2, **SIZES)
+    rows = [{"pixel_values": torch.randn(3, 4, 4), "labels": index % 2} for index in range(16)]
+    return transformers.ViTForImageClassification(config), rows
+
+
+def mixtral():
+    config = transformers.MixtralConfig(vocab_size=16, num_key_value_heads=1, initializer_range=0.2, **SIZES)
+    rows = [{"input_ids": tokens, "labels": tokens} for tokens in torch.randint(16, (16, 5))]
+    return transformers.MixtralForCausalLM(config), rows
+
+
+@pytest.mark.parametrize("build", [vit, mixtral])
+def test_a_resumed_checkpoint_of_the_stock_class_ends_like_the_uninterrupted_run(tmp_path, monkeypatch, build):
+    monkeypatch.chdir(tmp_path)
+
+    def final_weights(trainer_class, output_dir, checkpoint=None):
+        transformers.set_seed(0)
+        model, rows = build()
+        args = transformers.TrainingArguments(
+            output_dir, max_steps=2, save_steps=1, optim="sgd", learning_rate=0.1, use_cpu=True, disable_tqdm=True
+        )
+        trainer_class(model, args, train_dataset=rows).train(checkpoint)
+        return model.state_dict()
+
+    uninterrupted = final_weights(transformers.Trainer, "stock")
+    assert_close(final_weights(heturun.Trainer, "resumed", "stock/checkpoint-1"), uninterrupted)
