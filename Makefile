@@ -12,7 +12,8 @@
 # make tables       regenerate the tables in docs/ from the code
 # make docs         build the manual as a searchable site, out/docs/index.html; fails on a broken link
 # make search       fuzz 10,000 simulated jobs with kills, freezes and network partitions against invariants, and
-#                   100,000 interleavings of HetPipe against its staleness bound (several minutes)
+#                   100,000 interleavings of HetPipe against its staleness bound; then compare 200 random training
+#                   jobs with plain PyTorch or the stock Trainer (20 minutes on two cores). SEEDS=200-999 draws others
 # make compare      compare synchronisers on this machine; writes out/compare/index.html (several minutes)
 # make references   run shortened README commands of five other systems (half an hour; resumes if interrupted).
 #                   DATA=DIR gives other inputs, REFERENCES='zoo mxnet/top-k' selects commands
@@ -32,6 +33,7 @@ VENV ?= .venv
 TRAIN_ARGS ?= --dataset digits --model resnet8 --image-size 8 --placement 2x2 --device auto \
     --batch-size 32 --learning-rate 0.05 --lr-schedule cosine --epochs 8
 TEST_ARGS ?=
+SEEDS ?= 0-199
 FORK_SERVER ?= --fork-server
 FLOOR_PYTHON ?= python3.10
 FLOOR_VENV ?= .venv-floor
@@ -96,6 +98,7 @@ docs: env
 search: env
 	python3 -m pipeline.simulation.fuzz.jobs --jobs 10000
 	python3 -m pipeline.simulation.fuzz.hetpipe_staleness --orders 100000
+	python3 -m tests.random_jobs $(SEEDS)
 
 # Throughput is measured on emulated devices, so that four replicas fit on two cores; losses come from real training.
 compare: env
