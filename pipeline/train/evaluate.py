@@ -11,7 +11,7 @@ from pipeline.replicas.collectives import StaticCollectives
 from pipeline.settings import Settings
 from pipeline.train.plan import Task
 from pipeline.train.run_hooks import NO_HOOKS, RunHooks
-from pipeline.train.startup import open_transport, plan_and_check
+from pipeline.train.startup import open_worker
 from pipeline.train.trainer import Trainer
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -29,19 +29,16 @@ def evaluate(settings: Settings, task: Task, world: World, *, hooks: RunHooks = 
         raise UserError("evaluation needs validation samples: give a data set that has a validation split")
     settings = replace(settings, resume=settings.resume_directory, checkpoint=None)  # nothing is written there
     collectives = StaticCollectives(world)
-    plan, task = plan_and_check(settings, task, collectives, trains=False)
-    hooks.before_build(collectives)
-    world.barrier("preparing the model")
-    transport = open_transport(plan, world)
-    trainer = Trainer(plan, task, collectives, transport)
+    trainer, _ = open_worker(Trainer, settings, task, collectives, hooks=hooks, trains=False)
     trainer.checkpoints.load()
     hooks.after_load(trainer)
     collectives.barrier()
-    if plan.resume is None and settings.init is None and settings.evaluate:  # else the caller has loaded the model
+    has_loaded = trainer.plan.resume is not None or settings.init is not None
+    if not has_loaded and settings.evaluate:  # else the caller has loaded the model
         logger.info("evaluating the weights that the model is built with; --init FILE or --resume DIR evaluates others")
     trainer.evaluate()
     trainer.checkpoints.export(trainer.batches)
-    transport.close()
+    trainer.transport.close()
     hooks.finish(trainer)
     trainer.progress.close()
     collectives.close()

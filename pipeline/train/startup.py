@@ -5,17 +5,17 @@ from __future__ import annotations
 import atexit
 import gc
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import torch
 
 from pipeline.checkpointing.googlenet_pooling import with_trained_pooling
-from pipeline.checkpointing.resume import checkpoint_partition
+from pipeline.checkpointing.resume import ResumeState, checkpoint_partition
 from pipeline.checkpointing.snapshots import Snapshots
 from pipeline.cluster.devices import configure_cuda
 from pipeline.cluster.malloc_tuning import give_back_freed_memory, keep_freed_memory, keep_large_blocks
@@ -24,7 +24,7 @@ from pipeline.core.attempt import current_attempt
 from pipeline.core.job_restart import resumes_own_checkpoint
 from pipeline.core.log import get_logger, logging_rank, set_log_level
 from pipeline.core.sections import format_partitions
-from pipeline.errors import UserError, attempt
+from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
 from pipeline.hetero.preemption import PreemptibleMachine
 from pipeline.hetero.slowdowns import Slowdowns, check_places
@@ -94,19 +94,23 @@ def prepare_run(settings: Settings, task: Task, world: World) -> tuple[Settings,
     check_synchroniser(settings, task.optimizer)
     check_installed(settings.report_to or ())
     with logging_rank(world.rank):
-        settings, task = drop_ignored_options(settings), with_log_lines(task, settings)
+        task = with_log_lines(task, settings)
+        settings = drop_ignored_options(settings)
         choose_chunked_loss(settings, task.model)
         if resumes_own_checkpoint(os.environ, settings.checkpoint, settings.resume):
             settings = replace(settings, resume="")
-        return with_macrobatch(settings, pipelines=world.num_pipelines), replace(task, model=with_all_ties(task.model))
+        settings = with_macrobatch(settings, pipelines=world.num_pipelines)
+        task = replace(task, model=with_all_ties(task.model))
+    return settings, task
 
 
 def join_replicas(settings: Settings, world: World) -> tuple[Settings, Collectives]:
     """Return the settings with the least number of replicas, and the collectives of this rank's process."""
     if settings.elastic and not is_elastic(settings.synchroniser):  # it cannot lose a replica
         settings = replace(settings, min_replicas=world.num_pipelines)
-    elastic = settings.is_elastic_on(world.num_pipelines)
-    return settings, ElasticCollectives(world, settings) if elastic else StaticCollectives(world)
+    if settings.is_elastic_on(world.num_pipelines):
+        return settings, ElasticCollectives(world, settings)
+    return settings, StaticCollectives(world)
 
 
 def open_worker(
@@ -118,29 +122,42 @@ def open_worker(
     *,
     hooks: RunHooks,
     snapshots: Snapshots | None = None,
+    trains: bool = True,
 ) -> tuple[W, PreemptibleMachine]:
     """Plan and check the run, connect to the other ranks over `transport` or that of --backend, and build the worker.
 
-    Also return the simulated machine of --hetero that it runs on.
+    Also return the simulated machine of --hetero that it runs on. `trains` is False for a run that only evaluates.
     """
     world = collectives.world
-    slowdowns = read_profile(settings.hetero) if settings.hetero else NO_SLOWDOWNS
-    if (current := current_attempt(os.environ)) is None or not current.is_relaunch:  # rules name the first layout
+    slowdowns = NO_SLOWDOWNS
+    if trains and settings.hetero:
+        slowdowns = read_profile(settings.hetero)
+    this_attempt = current_attempt(os.environ)
+    if this_attempt is None or not this_attempt.is_relaunch:  # rules name the first layout
         check_places(slowdowns, world.places)
     slowdowns = slowdowns.on(world.places, seed=settings.seed)
     machine = _preemptible_machine(slowdowns, world)
     machine.come_back()
+
     if snapshots is not None:
         settings = snapshots.start(settings, collectives)
-    plan, task = plan_and_check(settings, task, collectives)
+    plan, task = plan_and_check(settings, task, collectives, trains=trains)
     hooks.before_build(collectives)
     world.barrier("preparing the model")
-    links = edges(plan.schedule, plan.spec)
+
     transport = transport or open_transport(plan, world)
     transport = throttled(
         transport, slowdowns, world.row, stage=world.stage, device=world.device, waiter=device_waiter(world)
     )
-    transport = with_activation_compression(transport, settings.activation_compression, task.model, world, links)
+    compression = settings.activation_compression
+    if trains:
+        links = edges(plan.schedule, plan.spec)
+        transport = with_activation_compression(transport, compression, task.model, world, links)
+    elif compression is not None:
+        rank_zero_logger.warning(
+            f"--activation-compression {compression} applies only to training; an evaluation sends exact activations, "
+            "so that its metrics are those of the exported model"
+        )
     worker = kind(plan, task, collectives, transport, slowdowns)
     worker.checkpoints.use_snapshots(snapshots)
     if world.device.type == "cpu":
@@ -150,9 +167,10 @@ def open_worker(
 
 def open_transport(plan: RunPlan, world: World) -> Transport:
     """Create the transport of --backend for this rank's pipeline; all ranks call it."""
-    others = {each: edges(plan.schedule, plan.spec_of(each)) for each in range(len(plan.unequal))}
-    own, per_worker = edges(plan.schedule, plan.spec), plan.spec.stages_per_worker
-    return choose_transport(plan.settings.backend, world, own, stages_per_worker=per_worker, edges_of=others)
+    edges_of = {pipeline: edges(plan.schedule, plan.spec_of(pipeline)) for pipeline in range(len(plan.unequal))}
+    links = edges(plan.schedule, plan.spec)
+    per_worker = plan.spec.stages_per_worker
+    return choose_transport(plan.settings.backend, world, links, stages_per_worker=per_worker, edges_of=edges_of)
 
 
 def plan_and_check(
@@ -165,31 +183,12 @@ def plan_and_check(
     world = collectives.world
     if settings.requires_encryption:
         check_encryption(settings, collectives)
-    stores = trains and world.stage == 0 and (settings.saves_state or settings.resume is not None)
-    fingerprint = stored_fingerprint(task.train, untrimmed_size(task.train)) if stores else None
+    fingerprint = None
+    if trains and world.stage == 0 and (settings.saves_state or settings.resume is not None):
+        fingerprint = stored_fingerprint(task.train, untrimmed_size(task.train))
     resume = broadcast_resume_state(settings, collectives, task=task if trains else None, fingerprint=fingerprint)
     memory = MemoryModel(task, world)
-    if trains:
-        chunk_loss_if_short(settings, memory, collectives)
-    settings = with_microbatches(settings, memory, collectives, {} if resume is None else resume.settings)
-    profile = ProfileCache(settings, task, world.device)
-    chosen = settings if resume is None else replace(settings, resume=resume.folder)
-    chosen = with_schedule(chosen, memory, collectives, profile=profile) if trains else chosen
-    settings = replace(settings, pipeline=chosen.pipeline)
-    partitions = resolve_partitions(chosen, task, collectives, profile=profile, memory=memory)
-    settings, model = with_trained_pooling(settings, task.model, resume)
-    task = task if model is task.model else replace(task, model=model)
-    plan = plan_run(
-        settings,
-        task,
-        partitions[world.pipeline],
-        pipelines=world.num_pipelines,
-        pipeline=world.pipeline,
-        elastic=collectives.is_elastic,
-        resume=resume,
-        unequal=partitions,
-    )
-    plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
+    plan, task, profile = _decide_plan(settings, task, world, memory, collectives, resume=resume, trains=trains)
     if trains:
         rank_zero_logger.info(describe_run(plan, world))
         _log_muon(settings, task)
@@ -218,22 +217,71 @@ def dry_run(settings: Settings, task: Task, world: World) -> None:
         warn_of_emulated_bfloat16(task, settings.amp, world, None)
     if settings.profile and not Path(settings.profile).exists():
         settings = replace(settings, profile=None)
-    memory, resumed = MemoryModel(task, world, elsewhere=elsewhere), settings.resume_directory
-    stored = {} if resumed is None else attempt(lambda: checkpoint_partition(resumed)[1])
-    chunk_loss_if_short(settings, memory, None)
-    settings = with_microbatches(settings, memory, None, {} if isinstance(stored, UserError) else stored)
-    profile = ProfileCache(settings, task, world.device)
-    if not elsewhere:
-        profile.devices.look_at_host(world)
-    settings = with_schedule(settings, memory, None, profile=profile)
-    partitions = choose_partitions(settings, task, world, profile=profile, memory=memory)
-    counts, elastic = partitions[world.pipeline], settings.is_elastic_on(world.num_pipelines)
-    plan = plan_run(settings, task, counts, pipelines=world.num_pipelines, elastic=elastic, unequal=partitions)
-    plan = with_launch_order(plan, needs_launch_order(settings.backend, world))
+    memory = MemoryModel(task, world, elsewhere=elsewhere)
+    plan, task, profile = _decide_plan(settings, task, world, memory, None, elsewhere=elsewhere)
     logger.info(describe_run(plan, world))
     _log_muon(settings, task)
     check_stages(plan, task, None)
     log_memory_estimate(plan, memory, profile=profile, elsewhere=elsewhere)
+
+
+def _decide_plan(
+    settings: Settings,
+    task: Task,
+    world: World,
+    memory: MemoryModel,
+    collectives: Collectives | None,
+    *,
+    resume: ResumeState | None = None,
+    trains: bool = True,
+    elsewhere: bool = False,
+) -> tuple[RunPlan, Task, ProfileCache]:
+    """Choose what the settings leave open: the chunked loss, the micro-batches, the schedule and the partitions.
+
+    Args:
+        collectives: None in a dry run, where this rank decides alone.
+        elsewhere: the dry run is for other hosts, whose devices cannot be seen from here.
+    """
+    resumed_settings: Mapping[str, Any] = {}
+    if resume is not None:
+        resumed_settings = resume.settings
+    elif collectives is None and settings.resume_directory is not None:
+        with suppress(UserError):  # the checkpoint may be on another host
+            _, resumed_settings = checkpoint_partition(settings.resume_directory)
+
+    if trains:
+        chunk_loss_if_short(settings, memory, collectives)
+    settings = with_microbatches(settings, memory, collectives, resumed_settings)
+    profile = ProfileCache(settings, task, world.device)
+    if collectives is None and not elsewhere:
+        profile.devices.look_at_host(world)
+
+    # The schedule and the partitions follow the very checkpoint that the ranks have agreed on.
+    layout_settings = settings if resume is None else replace(settings, resume=resume.folder)
+    if trains:
+        layout_settings = with_schedule(layout_settings, memory, collectives, profile=profile)
+    settings = replace(settings, pipeline=layout_settings.pipeline)
+    if collectives is None:
+        elastic = settings.is_elastic_on(world.num_pipelines)
+        partitions = choose_partitions(layout_settings, task, world, profile=profile, memory=memory)
+    else:
+        elastic = collectives.is_elastic
+        partitions = resolve_partitions(layout_settings, task, collectives, profile=profile, memory=memory)
+        settings, model = with_trained_pooling(settings, task.model, resume)
+        if model is not task.model:
+            task = replace(task, model=model)
+
+    plan = plan_run(
+        settings,
+        task,
+        partitions[world.pipeline],
+        pipelines=world.num_pipelines,
+        pipeline=world.pipeline,
+        elastic=elastic,
+        resume=resume,
+        unequal=partitions,
+    )
+    return with_launch_order(plan, needs_launch_order(settings.backend, world)), task, profile
 
 
 def _log_muon(settings: Settings, task: Task) -> None:
@@ -243,7 +291,9 @@ def _log_muon(settings: Settings, task: Task) -> None:
 
 def _preemptible_machine(slowdowns: Slowdowns, world: World) -> PreemptibleMachine:
     """Return the simulated preemptible machine of this worker; while preempted, it learns when the job has finished."""
-    control, place, threads = world.control, world.row[world.stage], world.identity.threads
+    control = world.control
+    place = world.row[world.stage]
+    threads = world.identity.threads
     if control is None:
         return PreemptibleMachine(slowdowns, place, os.environ, threads=threads)
 
@@ -281,7 +331,8 @@ def check_layout(settings: Settings, world: World) -> None:
 
 def describe_run(plan: RunPlan, world: World) -> str:
     """Return the line that describes the run at its start."""
-    spec, per_worker = plan.spec, plan.spec.stages_per_worker
+    spec = plan.spec
+    per_worker = spec.stages_per_worker
     stages = f"{spec.stages} stage(s)" + (f", {per_worker} per worker" if per_worker > 1 else "")
     if spec.v_shaped:  # which `fit` may have chosen, so the line begins with the layout that was asked for
         stages = f"{spec.workers} stage(s), as {spec.stages} virtual stages in a V"

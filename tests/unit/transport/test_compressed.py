@@ -26,7 +26,7 @@ from pipeline.transport.local import local_transports
 from tests.helpers.model_families import FAMILIES
 from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, classification_batch, run_threads
 from tests.helpers.threaded_jobs import train_in_threads
-from tests.helpers.tiny_task import Masked, Points, losses, tiny_settings
+from tests.helpers.tiny_task import Masked, Points, losses, run_here, tiny_settings
 
 CPU = torch.device("cpu")
 WIDE = mlp(inputs=12, width=128, depth=4, num_classes=5, activation="tanh")
@@ -290,6 +290,11 @@ def test_a_run_compresses_its_training_and_not_its_validation(tmp_path, monkeypa
         found[compression] = losses(folder), json.loads((folder / "out" / "summary.json").read_text())["validations"]
     assert found["int8"][0] != found[None][0] and found["int8"][0] == pytest.approx(found[None][0], rel=1e-3)
     assert found["int8"][1] == found[None][1] != []
+
+
+def test_an_evaluation_says_that_it_compresses_nothing(tmp_path, capsys):
+    run_here(tmp_path, evaluate=True, activation_compression="int8")
+    assert "--activation-compression int8 applies only to training" in "".join(capsys.readouterr())
 
 
 def test_the_codec_takes_tensors_of_a_graph():
