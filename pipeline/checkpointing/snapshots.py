@@ -205,7 +205,7 @@ class Snapshots:
 
     # --- writing; called by the stages of the writer pipeline
 
-    def take(self, contents: Contents, *, background: bool, frozen: Collection[str] = ()) -> None:
+    def take(self, contents: Contents, *, background: bool, frozen: Collection[str]) -> None:
         """Write this stage's part of a snapshot, without the `frozen` tensors that are unchanged; a failure only warns.
 
         With `background` it returns once the state is copied, if memory allows. Such a snapshot is left out while a

@@ -14,7 +14,6 @@ import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +22,7 @@ import torch
 from pipeline.checkpointing.directory import find_replica_checkpoint, find_replica_checkpoints, run_of
 from pipeline.checkpointing.divergence import DivergenceCheck
 from pipeline.checkpointing.export_metadata import MODEL_FILES, export_metadata, transformers_config, write_config
+from pipeline.checkpointing.frozen_weights import frozen_names
 from pipeline.checkpointing.pretrained import load_initial_weights, open_source
 from pipeline.checkpointing.resume import (
     ResumeState,
@@ -231,7 +231,7 @@ class CheckpointManager:
         else:
             check_same_optimizer(values["states"], self._task.optimizer, directory=resume.folder)
         targets = self._states.load_targets(shapes, dcp.read_dtypes(resume.folder))
-        dcp.load(resume.folder, targets)
+        dcp.load(resume.folder, targets, live=self._stage.model_state() | self._stage.borrowed_state())
         self._states.load(targets, values["states"])
         self._stage.updates = resume.updates - self._stage.skipped_updates
         if values.get("pipelines") == self._world.num_pipelines:
@@ -323,10 +323,18 @@ class CheckpointManager:
 
     def snapshot(self, batches: int, *, background: bool, unvalidated: bool = False) -> None:
         """Take a snapshot at the sync point after `batches` batches; see `Snapshots.take`."""
-        assert self.snapshots is not None
-        self.unvalidated, take = unvalidated, partial(self.snapshots.take, background=background)
+        self.unvalidated = unvalidated
         log_state = self._log.gather_state()
-        self._run_on_writer(batches, lambda: take(self._contents(batches, log_state)), last=not background)
+
+        def take() -> None:
+            assert self.snapshots is not None
+            contents = self._contents(batches, log_state)
+            # Only `heturun export` reads the model's files, and a tokenizer may be larger than an adapter.
+            tensors = {name: tensor for name, tensor in contents.tensors.items() if not name.startswith(MODEL_FILES)}
+            frozen = frozen_names(self._stage, tensors, contents.finite)
+            self.snapshots.take(contents._replace(tensors=tensors), frozen=frozen, background=background)
+
+        self._run_on_writer(batches, take, last=not background)
 
     def save_collected(self, batches: int, directory: Path) -> Path | None:
         """Write a checkpoint on the main rank's host, and return it there. `raise_if_failed` raises a failure."""
