@@ -114,3 +114,26 @@ def test_only_marked_tests_may_start_python(tmp_path: Path) -> None:
     output = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=60).stdout
     errors = [line.split()[1].partition("::")[2] for line in output.splitlines() if line.startswith("ERROR ")]
     assert errors == ["test_script", "test_worker"] and "needs @pytest.mark.integration" in output, output
+
+
+@pytest.mark.parametrize(
+    ("variables", "pattern", "expected"),
+    [
+        ({}, "a*", "2 passed, 2 skipped"),
+        ({"HETURUN_THOROUGH": "1"}, "a*", "4 passed"),
+        ({}, "c", "test_cases has no case 'c'"),
+    ],
+)
+def test_long_tests_run_on_request_except_for_the_named_cases(tmp_path, monkeypatch, variables, pattern, expected):
+    (tmp_path / "test_example.py").write_text(
+        "import pytest\n"
+        "@pytest.mark.thorough\n"
+        "def test_long(): pass\n"
+        f"@pytest.mark.thorough(except_cases=[{pattern!r}])\n"
+        "@pytest.mark.parametrize('case', ['a1', 'a2', 'b'])\n"
+        "def test_cases(case): pass\n"
+    )
+    monkeypatch.delenv("HETURUN_THOROUGH", raising=False)
+    command = [sys.executable, "-m", "pytest", "-p", "tests.helpers.thorough_marker", "--strict-markers"]
+    env = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": "", **variables}
+    assert expected in subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=60).stdout

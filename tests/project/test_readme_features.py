@@ -1,0 +1,85 @@
+"""`make test` runs a real job for every feature that the README names."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from heturun.commands import COMMANDS
+from tests.conftest import ROOT
+from tests.helpers.thorough_marker import is_long
+
+README = " ".join((ROOT / "README.md").read_text().split())
+ALGORITHM = "test_two_pipelines_of_two_stages_follow_the_recurrence"
+
+# The start of a test's name -> the README's words for the features that its job runs.
+FEATURES = {
+    "test_the_readme_script_trains_and_exports": ["heturun.fit", "result.export", "--placement"],
+    "test_a_script_gives_the_results_of_the_stock_class[2x1-causal]": ["heturun.Trainer"],
+    "test_a_script_gives_the_results_of_the_stock_class[2x1-sft]": ["TRL"],
+    "test_a_habit_in_an_own_loop_on_two_stages": ["your own loop", "hooks and state"],
+    "test_a_real_fine_tune_equals_a_plain_loop": ["QLoRA", "only its own stage of the weights"],
+    "test_an_own_loop_evaluates_predicts_and_saves": ["Metrics, predictions"],
+    "test_stages_generate_what_the_whole_model_does": ["generation"],
+    "test_readme_command_of_another_system_runs[sdpipe/resnet50-preduce]": [
+        "ResNet-50 on ImageNet",
+        "--batch-size --model --dataset --learning-rate --weight-decay --epochs --data",
+    ],
+    "test_readme_command_of_another_system_runs[chocosgd/": ["ChocoSGD"],
+    "test_readme_command_of_another_system_runs[mxnet/": ["MXNet"],
+    "test_every_rank_runs_on_the_host_that_the_layout_names": ["List the hosts"],
+    "test_a_submitted_pipeline_across_two_nodes": ["Slurm"],
+    "test_a_pipeline_across_two_pods": ["Kubernetes"],
+    "test_a_job_under_mpirun_equals_a_plain_loop": ["mpirun"],
+    f"{ALGORITHM}[default]": ["all-reduce", "torchrun", "1F1B"],
+    f"{ALGORITHM}[pipedream]": ["PipeDream", "--pipeline"],
+    f"{ALGORITHM}[interleaved]": ["interleaved"],
+    f"{ALGORITHM}[1f1b-v]": ["V schedules"],
+    f"{ALGORITHM}[hetpipe]": ["HetPipe"],
+    f"{ALGORITHM}[overlapped_preduce]": ["--overlap-sync"],
+    f"{ALGORITHM}[local_sgd]": ["--local-sgd --local-steps"],
+    f"{ALGORITHM}[parallel_choco]": ["gossip", "parallel_choco", "--sync"],
+    f"{ALGORITHM}[ef_sgd]": ["gradient compressors", "--compressor"],
+    f"{ALGORITHM}[dist_sync]": ["parameter servers"],
+    "test_replicas_are_equal_and_follow_a_plain_loop": ["partial reduce", "--preduce"],
+    "test_fit_validates_and_exports_the_anchor": ["Streaming DiLoCo", "--outer --fragments --overlap-steps"],
+    "test_compressed_stages_follow_the_uncompressed_losses": ["--activation-compression"],
+    "test_one_worker_beside_three_trains_as_a_plain_loop_does": ["unequal pipelines", "--microbatches"],
+    "test_dry_run_profile_simulate_and_plan_train_nothing": ["heturun plan", "heturun simulate"],
+    "test_compare_runs_each_variant": ["heturun compare"],
+    "test_the_new_launcher_resumes_at_the_step": ["heturun join", "snapshots", "--replan --listen --key-file"],
+    "test_a_stage_that_turns_slow_gets_fewer_blocks_once": ["slows down"],
+    "test_a_job_whose_every_process_is_signalled_twice_resumes_bit_for_bit": ["spot instances", "checkpoints"],
+    "test_all_reduce_job_restarts_from_its_checkpoint": ["--max-restarts"],
+    "test_killed_stage_drops_its_pipeline_and_the_others_finish": ["the remaining pipelines continue"],
+    "test_weights_show_in_a_capture_only_without_encryption": ["Elastic replicas encrypt"],
+    "test_a_job_on_gpus_has_the_losses_of_the_cpu": ["simulated GPU"],
+}
+
+
+def listed_features():
+    features = set()
+    for phrases in FEATURES.values():
+        for phrase in phrases:
+            features.update(phrase.split() if phrase.startswith("--") else [phrase])
+    return features
+
+
+def test_every_flag_subcommand_and_function_of_the_readme_is_listed():
+    flags = re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)
+    subcommands = re.findall(rf"heturun (?:{'|'.join(COMMANDS)})\b", README)
+    functions = re.findall(r"heturun\.\w+", README)
+    assert {*flags, *subcommands, *functions} - listed_features() == set()
+
+
+def test_every_listed_feature_is_in_the_readme():
+    assert [feature for feature in listed_features() if feature not in README] == []
+
+
+def test_make_test_runs_the_job_of_every_feature(request):
+    options = request.config.option
+    if options.file_or_dir or options.keyword or options.markexpr or options.deselect or options.lf:
+        pytest.skip("needs the whole suite to be collected")
+    jobs = [item.name for item in request.session.items if item.get_closest_marker("integration") and not is_long(item)]
+    assert [name for name in FEATURES if not any(job.startswith(name) for job in jobs)] == []
