@@ -31,7 +31,7 @@ def cpu_losses(tmp_path_factory):
     return simulated_gpu.train(tmp_path_factory.mktemp("cpu"), "2x1", *PARTITION, devices="cpu").check().losses
 
 
-@thorough(except_cases=["1-*"])
+@thorough
 @pytest.mark.parametrize(
     "gpus, flags, line, uses_gpu",
     [

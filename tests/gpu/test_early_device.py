@@ -24,11 +24,11 @@ from tests.simulated_gpu import Machine
 
 Machine(gpus=2).install()  # CUDA starts after heturun has been imported
 import transformers
-from tests.helpers.tiny_llama import llama
 from tests.simulated_gpu import streams
 
 rank = os.environ["RANK"]
-llama(hidden_size=64, intermediate_size=64).save_pretrained(rank)
+config = transformers.OPTConfig(vocab_size=64, hidden_size=64, ffn_dim=64, num_hidden_layers=1, num_attention_heads=2)
+transformers.OPTForCausalLM(config).save_pretrained(rank)  # a Llama on a GPU would fetch kernels from the hub
 transformers.modeling_utils.caching_allocator_warmup = lambda *_, **__: None  # the simulated GPU has no allocator
 four_bits = transformers.BitsAndBytesConfig(load_in_4bit=True)
 before = transformers.AutoModelForCausalLM.from_pretrained(rank, quantization_config=four_bits)
@@ -66,8 +66,7 @@ def test_training_arguments_report_the_ranks_device_and_touch_no_other(layout, f
 def test_each_rank_loads_a_four_bit_model_onto_its_own_gpu(tmp_path):
     require_support()
     (tmp_path / "mine.py").write_text(QLORA_SCRIPT)
-    done = run_heturun(
-        "-w", "2", sys.executable, "mine.py", "--placement", "2x1", cwd=tmp_path, HF_DEACTIVATE_ASYNC_LOAD="1"
-    )
+    env = {"HF_DEACTIVATE_ASYNC_LOAD": "1", "HF_HUB_OFFLINE": "1"}
+    done = run_heturun("-w", "2", sys.executable, "mine.py", "--placement", "2x1", cwd=tmp_path, **env)
     assert "rank 0: cuda:0 cuda:0 cuda:0 {0}" in done.stdout, done.stdout + done.stderr
     assert "rank 1: cuda:1 cuda:1 cuda:1 {1}" in done.stdout

@@ -24,7 +24,7 @@ def cpu_runs():
     return {}
 
 
-@thorough(except_cases=["resnet 2x2", "resnet 2x2 --preduce", "fit 2x1 --gradient-checkpointing"])
+@thorough(except_cases=["resnet 2x2"])
 @pytest.mark.integration
 @pytest.mark.parametrize("job", JOBS, ids=lambda job: job.name)
 def test_a_job_on_gpus_has_the_losses_of_the_cpu(job, tmp_path, cpu_runs):

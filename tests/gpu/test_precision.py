@@ -12,7 +12,6 @@ from pipeline.cluster.world import join_world
 from pipeline.settings import default_settings
 from pipeline.train.startup import set_up_device
 from tests import simulated_gpu
-from tests.helpers.tiny_task import without_plots
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
 
@@ -49,10 +48,7 @@ def train_twice_in_bfloat16(directory, capabilities):
     os.chdir(directory)
     torch.cuda.get_device_capability = lambda device=None: capabilities[device_index(device)]
     for _ in range(2):
-        with without_plots():
-            heturun.fit(
-                torch.nn.Linear(4, 2), (torch.ones(4, 4), torch.arange(4) % 2), batch_size=2, amp="bf16", argv=[]
-            )
+        heturun.fit(torch.nn.Linear(4, 2), (torch.ones(4, 4), torch.arange(4) % 2), batch_size=2, amp="bf16", argv=[])
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,6 @@ import heturun
 from tests import simulated_gpu
 from tests.conftest import thorough
 from tests.helpers.tiny_llama import BATCH, llama, plain_training
-from tests.helpers.tiny_task import without_plots
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
 DATA = (torch.randn(8, 4, generator=torch.Generator().manual_seed(0)), torch.arange(8) % 4)
@@ -65,8 +64,7 @@ class Generating(nn.Sequential):
 def generate_after_training(directory):
     os.chdir(directory)
     model = Generating(Layer(), Layer())
-    with without_plots():
-        result = heturun.fit(model, DATA, batch_size=8, device="cuda", argv=[])
+    result = heturun.fit(model, DATA, batch_size=8, device="cuda", argv=[])
     generated = result.generate(DATA[0])
     return generated, model(DATA[0]).detach()  # the second needs the scales back on the host
 

@@ -18,7 +18,6 @@ from pipeline.settings import default_settings
 from pipeline.train.profiling import benchmark, measure
 from tests import simulated_gpu
 from tests.helpers.log_capture import logged_lines
-from tests.helpers.tiny_task import without_plots
 from tests.simulated_gpu import Machine
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
@@ -67,6 +66,7 @@ def install_cards(names):
 
 def run_scenarios(directory):
     os.chdir(directory)
+    torch.manual_seed(0)
     names = []
     install_cards(names)
     outputs = {}
@@ -74,7 +74,7 @@ def run_scenarios(directory):
         names[:] = [*cards, "slow card"]  # the third has no worker
         model = nn.Sequential(*(nn.Linear(8, 8) for _ in range(8)))
         data = (torch.randn(16, 8), torch.arange(16) % 8)
-        with logged_lines() as lines, without_plots(), suppress(SystemExit):
+        with logged_lines() as lines, suppress(SystemExit):
             heturun.fit(model, data, placement="2x1", argv=[*FLAGS, *flags.split()])
         outputs[scenario] = "\n".join(lines)
     return outputs

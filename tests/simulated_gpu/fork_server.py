@@ -58,6 +58,11 @@ def serve() -> None:
         answers.flush()
 
 
+def skip_reports() -> None:
+    """Drawing the final report takes longer than these jobs train."""
+    importlib.import_module("pipeline.train.run").write_reports = lambda *_, **__: None
+
+
 def _run_rank(request: Request, rank: int) -> int:
     os.setpgid(0, 0)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
@@ -72,6 +77,7 @@ def _run_rank(request: Request, rank: int) -> int:
     try:
         if request.machine is not None:
             request.machine.install()
+        skip_reports()
         function, args = pickle.loads(request.call)
         value = pickle.dumps(function(*args))
     except SystemExit as stop:

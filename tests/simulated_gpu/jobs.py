@@ -21,6 +21,7 @@ from pathlib import Path
 
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
 from tests.simulated_gpu.faults import ROOT, Counters, counters
+from tests.simulated_gpu.fork_server import skip_reports
 from tests.simulated_gpu.machine import DEFAULT, Machine
 from tests.simulated_gpu.processes import launch
 from tests.simulated_gpu.support import require_support
@@ -155,13 +156,7 @@ def train(
     return JobResult(status, output, read_events(folder), [outcome.counters for outcome in outcomes])
 
 
-def _skip_reports() -> None:
-    """Drawing the final report takes longer than these jobs train."""
-    importlib.import_module("pipeline.train.run").write_reports = lambda *_, **__: None
-
-
 def _run_main(script: str, flags: list[str]) -> None:
-    _skip_reports()
     sys.argv = [f"train_{script}.py", *flags]
     importlib.import_module(_MODULES[script]).main()
 
@@ -189,7 +184,7 @@ def run_script(script: str, machine: Machine | None, folder: str, deadline: floa
     if machine is not None:
         machine.install()
         atexit.register(lambda: Path(folder, f"{os.getpid()}.counters").write_bytes(pickle.dumps(counters)))
-    _skip_reports()
+    skip_reports()
     runpy.run_path(script, run_name="__main__")
 
 

@@ -155,6 +155,6 @@ def test_a_report_is_read_as_it_was_written_and_a_damaged_one_is_refused(path, v
 
 
 def test_a_device_needs_memory_and_speed():
-    assert DeviceReport.from_json(DeviceReport(8e9, 1e12, True).to_json()) == (8e9, 1e12, True)
+    assert DeviceReport.from_json(DeviceReport(8e9, 1e12, True).to_json()) == (8e9, 1e12, True, None)
     with pytest.raises(ValueError, match="speed"):
         DeviceReport.from_json(DeviceReport(8e9, 0.0, True).to_json())
