@@ -55,6 +55,7 @@ ROUNDING_FACTOR = 5  # times the measured effect of rounding is tolerated too
 TIE_FACTOR = 3  # a candidate within this factor of the closest may differ from it by rounding alone
 
 _HALF_TYPES = (torch.float16, torch.bfloat16)
+_LAYER_FUNCTIONS = ("linear", "addmm", "embedding", "conv1d", "conv2d", "layer_norm", "rms_norm", "group_norm")
 _INDEXING = ("gather", "scatter", "scatter_", "one_hot", "embedding", "index_select", "take_along_dim", "__getitem__")
 
 
@@ -295,6 +296,7 @@ class MeanTest:
         probe.in_float32 = setting.in_float32
         probe.change_trained = partial(_perturb, strength=setting.perturbation)
         self._watch.padding = setting.padding
+        self._watch.in_float32 = setting.in_float32
 
         def watched_loss(model: nn.Module, batch: Any) -> Any:
             with self._watch, model.register_forward_hook(self._note_router_loss):
@@ -341,27 +343,32 @@ class _Watch(TorchFunctionMode):
         class_weights: those of a cross-entropy.
         divides_by_class_weights: whether that is a mean, which divides by their sum over the labels.
         padding: a label that must not be used as an index; on a GPU, that would end the process.
+        in_float32: whether to convert the 16-bit weights of further models, such as a teacher, as they are used.
     """
 
     tolerance = FLOAT32_TOLERANCE
     class_weights: Tensor | None = None
     divides_by_class_weights = False
     padding: int | None = None
+    in_float32 = False
 
     @override
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
+        name = function_name(func)
         is_cross_entropy = func in (F.cross_entropy, F.nll_loss)
         if is_cross_entropy and kwargs.get("weight") is not None:
             self.class_weights = kwargs["weight"].detach().cpu().clone()
             self.divides_by_class_weights = kwargs.get("reduction", "mean") == "mean"
-        if self.padding is not None and self.padding < 0:
-            name = function_name(func)
-            if name in _INDEXING or (is_cross_entropy and kwargs.get("ignore_index") != self.padding):
-                self._check_indices((args if name in ("one_hot", "embedding") else args[1:], kwargs))
+        takes_indices = name in _INDEXING or (is_cross_entropy and kwargs.get("ignore_index") != self.padding)
+        if takes_indices and self.padding is not None:
+            self._check_indices((args if name in ("one_hot", "embedding") else args[1:], kwargs))
+        if self.in_float32 and name in _LAYER_FUNCTIONS:
+            args = tuple(map(_in_float32, args))
+            kwargs = {key: _in_float32(value) for key, value in kwargs.items()}
 
         result = func(*args, **kwargs)
-        if isinstance(result, Tensor) and result.dtype in _HALF_TYPES:
+        if isinstance(result, Tensor) and result.dtype in _HALF_TYPES and not _is_alias(result, args):
             is_reduction = not result.dim() and any(tensor.dim() for tensor in tensors_in(args))
             self.tolerance = max(self.tolerance, HALF_LOSS_TOLERANCE if is_reduction else HALF_ACTIVATION_TOLERANCE)
         return result
@@ -370,6 +377,20 @@ class _Watch(TorchFunctionMode):
         for tensor in tensors_in(arguments):
             if tensor.dtype is torch.int64 and (tensor == self.padding).any():
                 raise IndexError(f"the loss takes the label {self.padding} for an index")
+
+
+def _in_float32(value: Any) -> Any:
+    is_plain = type(value) in (Tensor, nn.Parameter)
+    return value.float() if is_plain and value.dtype in _HALF_TYPES else value
+
+
+def _is_alias(result: Tensor, args: Any) -> bool:
+    """Whether a function has returned an argument or a view of one, and so has rounded nothing."""
+
+    def base_of(tensor: Tensor) -> Tensor:
+        return tensor if tensor._base is None else tensor._base
+
+    return any(base_of(result) is base_of(tensor) for tensor in tensors_in(args))
 
 
 def _parts(batch: GlobalBatch) -> tuple[range, range]:
@@ -384,10 +405,8 @@ def _difference(value: float, reference: float) -> float:
 
 
 def _may_convert_to_float32(model: nn.Module) -> bool:
-    """Whether the model has 16-bit weights, and none that is quantised or has no values."""
-    parameters = list(model.parameters())
-    are_plain = all(type(parameter) is nn.Parameter and not parameter.is_meta for parameter in parameters)
-    return are_plain and any(parameter.dtype in _HALF_TYPES for parameter in parameters)
+    """Whether no weight is quantised or without values."""
+    return all(type(parameter) is nn.Parameter and not parameter.is_meta for parameter in model.parameters())
 
 
 def _perturb(name: str, weight: Tensor, *, strength: float) -> None:
