@@ -63,7 +63,7 @@ class TrainingData:
         with suppress(AttributeError, LookupError, TypeError, ValueError):  # it reads other libraries' attributes
             share = _share_of_sampler(loader) or _share_of_dataset(trainer.train_dataset)
         return {
-            "size": len(dataset) if has_length(dataset) else None,  # type: ignore[arg-type]
+            "size": len(dataset) if has_length(dataset) else None,
             "steps_per_epoch": steps_per_epoch,
             "max_steps": trainer.state.max_steps,
             "share": share,

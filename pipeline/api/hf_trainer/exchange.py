@@ -110,6 +110,7 @@ class BatchGroup:
             return batch
 
         def tensor_at(index: int) -> Tensor:
-            return host_tensors[index].to("cpu" if on_host[index] else self.world.device, copy=True)
+            tensor: Tensor = host_tensors[index]
+            return tensor.to("cpu" if on_host[index] else self.world.device, copy=True)
 
         return rebuild(parse_json(tree), tensor_at, known)

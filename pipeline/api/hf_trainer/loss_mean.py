@@ -375,7 +375,7 @@ class _Watch(TorchFunctionMode):
 
     def _check_indices(self, arguments: Any) -> None:
         for tensor in tensors_in(arguments):
-            if tensor.dtype is torch.int64 and (tensor == self.padding).any():
+            if tensor.dtype is torch.int64 and self.padding in tensor:
                 raise IndexError(f"the loss takes the label {self.padding} for an index")
 
 

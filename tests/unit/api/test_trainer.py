@@ -19,7 +19,7 @@ import heturun
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.errors import UserError
 from tests.helpers.log_capture import logged_lines
-from tests.helpers.trainer_scripts import GradientSums, bert, llama, sequences, tokenizer
+from tests.helpers.trainer_scripts import GradientSums, bert, llama, sequences, text, tokenizer
 
 pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.27")
@@ -233,6 +233,26 @@ def test_a_routers_loss_is_recognised_however_small(is_used, expected):
     heads = {"num_attention_heads": 2, "num_key_value_heads": 2}
     config = transformers.MixtralConfig(output_router_logits=is_used, router_aux_loss_coef=1e-7, **sizes, **heads)
     trainer = make(heturun.Trainer, model=lambda: transformers.MixtralForCausalLM(config), arguments={"max_steps": 1})
+    assert expected in said_of_loss(trainer)
+
+
+@pytest.mark.parametrize(
+    ("losses", "expected"), [(["sigmoid"], "is a mean over the samples"), (["aot_unpaired"], "is not a mean")]
+)
+def test_dpo_is_tested_beside_its_reference_model_in_bfloat16(losses, expected, monkeypatch):
+    trl = pytest.importorskip("trl")
+    datasets = pytest.importorskip("datasets")
+    monkeypatch.setenv("CI", "1")  # TRL would send telemetry
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    pairs = [{"prompt": "w0 ", "chosen": text(ids[:2]), "rejected": text(ids[2:])} for ids in sequences(8, 0)]
+    model = llama().bfloat16()
+    trainer = heturun.adapt_trainer(trl.DPOTrainer)(
+        model,
+        copy.deepcopy(model),
+        trl.DPOConfig("out", loss_type=losses, beta=1.0, bf16=True, max_steps=1, save_strategy="no", use_cpu=True),
+        train_dataset=datasets.Dataset.from_list(pairs),
+        processing_class=tokenizer(),
+    )
     assert expected in said_of_loss(trainer)
 
 
