@@ -194,7 +194,8 @@ class BackgroundWrite:
 
     def _write_part(self, tensors: Mapping[str, Tensor]) -> None:
         """Write this stage's tensors, and leave their checksums or the error for the first stage."""
-        directory, stage = self._folder, self._stage
+        directory = self._folder
+        stage = self._stage
         try:
             try:
                 result: Any = dcp.write_part(directory, tensors, stage, finite=self._request.finite)

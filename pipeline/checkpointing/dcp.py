@@ -231,7 +231,8 @@ def _load(
 ) -> None:
     """Fill the `wanted` tensors. Their files are checked unless they are in `verified`, and are added to it."""
     _check_wanted(checkpoint, stored, wanted)
-    if left_out := left_out_of(checkpoint):
+    left_out = left_out_of(checkpoint)
+    if left_out:
         in_files = {index.fqn for index in stored.storage_data}
         frozen = {name: tensor for name, tensor in wanted.items() if name in left_out and name not in in_files}
         restore_frozen(checkpoint, left_out, frozen, live or {})

@@ -200,7 +200,8 @@ def check_same(
     if pipelines is None:
         return
     global_batch = settings.global_batch_size(pipelines) * settings.accumulate
-    if warning := global_batch_warning(stored_global_batch(values), global_batch, folder=folder):
+    warning = global_batch_warning(stored_global_batch(values), global_batch, folder=folder)
+    if warning:
         logger.warning(warning)
     stored_size = max(_stored_batch_sizes(values))
     if settings.scale_lr != "none" and stored_size != settings.nominal_batch_size:
@@ -234,7 +235,8 @@ def _check_same_samples(
 def _stored_batch_sizes(values: Mapping[str, Any]) -> list[int]:
     """Return --batch-size for each pipeline of the run that wrote a checkpoint."""
     stored = values["settings"]
-    if sizes := stored.get("nominal_batch_sizes") or stored["batch_sizes"]:
+    sizes = stored.get("nominal_batch_sizes") or stored["batch_sizes"]
+    if sizes:
         return list(sizes)
     pipelines: int = values.get("data", values)["pipelines"]
     return [stored["batch_size"]] * pipelines
