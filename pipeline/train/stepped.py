@@ -8,6 +8,7 @@ Each pass over a data set is one segment. Its length is known only when it begin
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -56,11 +57,13 @@ class OpenSegments(Segments):
 
     def __init__(self, step_schedule: StepSchedule) -> None:
         super().__init__(step_schedule=step_schedule, pipelines=1, global_batches_per_epoch=ENDLESS)
-        self.sync_points, self._newest = (ENDLESS,), (0, 0)
+        self.sync_points = (ENDLESS,)
+        self._newest = (0, 0)
 
     def add(self, first: int, stop: int, *, steps: int) -> None:
         """Add the segment of the global batches [first, stop), after which the job has made `steps` steps."""
-        self.sync_points, self._newest = (*self.sync_points[:-1], steps, ENDLESS), (first, stop)
+        self.sync_points = (*self.sync_points[:-1], steps, ENDLESS)
+        self._newest = (first, stop)
 
     @override
     def batch_indices(self, segment: int) -> tuple[int, int]:
@@ -98,14 +101,17 @@ class PassPlan:
     @property
     def steps(self) -> int:
         """The steps of the pass; where fast pipelines take more batches, the mean over the pipelines."""
-        return -(-(self.stop - self.first) // self.per_step)
+        return self._steps_for(self.stop - self.first)
 
     def fraction(self, steps: float) -> float:
         """Return the fraction of the epoch that is done after `steps` steps of this pass."""
-        whole, left = (
-            -(-batches // self.per_step) for batches in (self.sampler.batches_per_epoch, self.end - self.first)
-        )
-        return (whole - left + steps) / whole
+        epoch_steps = self._steps_for(self.sampler.batches_per_epoch)
+        steps_before_pass = epoch_steps - self._steps_for(self.end - self.first)
+        return (steps_before_pass + steps) / epoch_steps
+
+    def _steps_for(self, batches: int) -> int:
+        """Return the steps that `batches` global batches take, rounded up."""
+        return (batches + self.per_step - 1) // self.per_step
 
 
 @dataclass(frozen=True)
@@ -119,8 +125,11 @@ class WholeBatches:
     def keys(self, k: int) -> list[tuple[int, int]]:
         if self.stage:  # the first stage announces one batch more, and its step ends only when that was received
             self.assignment.batch_indices.batch_index(k + 1)
-        sampler, index = self.assignment.plan, self.assignment.batch_indices.batch_index(k)
-        return [] if index is None else [(sampler.epoch(index), sample) for sample in sampler.indices(index)]
+        sampler = self.assignment.plan
+        index = self.assignment.batch_indices.batch_index(k)
+        if index is None:
+            return []
+        return [(sampler.epoch(index), sample) for sample in sampler.indices(index)]
 
 
 class _CallersLog(NullTrainingLog):
@@ -134,7 +143,8 @@ class _CallersLog(NullTrainingLog):
 class _LoopState(ValuesOnly):
     """The caller's own values, for saving; it reads them from the checkpoint itself."""
 
-    name, shared = LOOP_STATE, True
+    name = LOOP_STATE
+    shared = True
 
     def __init__(self, values: Mapping[str, Any]) -> None:
         self._values = dict(values)
@@ -168,26 +178,32 @@ class SteppedTrainer(Worker):
         plan = replace(plan, global_batch=None)  # the caller's steps show it
         self.least_samples = task.least_samples  # while the model is still whole
         super().__init__(plan, task, collectives, transport, slowdowns)
-        self.steps, self.position = 0, START_OF_DATA
-        self._steps_before_pass, self._is_in_pass = 0, False
+        self.steps = 0
+        self.position = START_OF_DATA
+        self._steps_before_pass = 0
+        self._is_in_pass = False
         self._trained = 0  # the batch of the pass at which a checkpoint continues
-        self._next_microbatch, self.max_microbatches, self._has_own_segment = 0, plan.settings.num_microbatches, False
+        self._next_microbatch = 0
+        self.max_microbatches = plan.settings.num_microbatches
+        self._has_own_segment = False
         self._is_averaged = True  # whether static replicas have the same running statistics
         self._checked_lengths = {plan.microbatches}
 
     def rebuild(self, make_task: Callable[[], Task]) -> None:
         """Build the stage of static replicas again, between two steps, for a model with other trained parameters."""
-        before = self.stage
-        for loan in before.borrowed:
+        old_stage = self.stage
+        for loan in old_stage.borrowed:
             loan.receive(loan.value)
-        before.close()
+        old_stage.close()
         self.replicas.close()
         self.progress.close()
         self.task = make_task()
         self.build()
-        self.stage.origins = before.origins
-        self.stage.updates, self.stage.skipped_updates = before.updates, before.skipped_updates
-        self.stage.scaler.scale, self.stage.scaler.good_steps = before.scaler.scale, before.scaler.good_steps
+        self.stage.origins = old_stage.origins
+        self.stage.updates = old_stage.updates
+        self.stage.skipped_updates = old_stage.skipped_updates
+        self.stage.scaler.scale = old_stage.scaler.scale
+        self.stage.scaler.good_steps = old_stage.scaler.good_steps
 
     @override
     def plan_segments(self) -> tuple[Segments, TrainSampler]:
@@ -204,7 +220,9 @@ class SteppedTrainer(Worker):
 
     @override
     def data_position(self, batches: int) -> DataPosition:
-        return self.assignment.plan.position(self._trained) if self._is_in_pass else self.position
+        if self._is_in_pass:
+            return self.assignment.plan.position(self._trained)
+        return self.position
 
     # --- a pass
 
@@ -212,7 +230,8 @@ class SteppedTrainer(Worker):
         """Return the next pass over `data`, which ends with the epoch or at --max-steps; needs no other rank."""
         plan = replace(self.plan, min_samples=self.least_samples, resume=ResumeState("", self.position, self.steps))
         segments, sampler = plan_segments(plan, replace(self.task, train=data), self.collectives)
-        first, end = sampler.first_batch, (self.position.epoch + 1) * sampler.batches_per_epoch
+        first = sampler.first_batch
+        end = (self.position.epoch + 1) * sampler.batches_per_epoch
         # After a resume with larger batches, drop_last may leave nothing of the epoch, which is then an empty pass.
         is_rest_dropped = sampler.resumed_samples == 0 and self.position.samples < untrimmed_size(data)
         if first >= end and not is_rest_dropped:  # a checkpoint from the middle of an epoch of more data
@@ -226,9 +245,11 @@ class SteppedTrainer(Worker):
     def begin_pass(self, planned: PassPlan) -> BatchAssignment:
         """Begin a segment, and return this pipeline's batches in it."""
         self.segments.add(planned.first, planned.stop, steps=self.steps + planned.steps)
-        self.replicas.mixer.step = self._steps_before_pass = self.steps
+        self.replicas.mixer.step = self.steps
+        self._steps_before_pass = self.steps
         self.assignment = replace(self.replicas.begin_segment(), plan=planned.sampler)
-        self._counted = self._trained = self.assignment.first
+        self._counted = self.assignment.first
+        self._trained = self._counted
         self._is_in_pass = True
         return self.assignment
 
@@ -236,7 +257,8 @@ class SteppedTrainer(Worker):
         """Report this pipeline's next batch as done, with or without a step; called by all its stages."""
         if self.collectives.is_elastic:
             self.replicas.after_update(self.assignment, self._counted * self.plan.microbatches)
-        self._counted = self._trained = self._counted + 1
+        self._counted += 1
+        self._trained = self._counted
 
     def end_pass(self, planned: PassPlan, *, finished: bool) -> None:
         """End the segment. Elastic replicas drop the batches that are left, and average their weights.
@@ -248,23 +270,25 @@ class SteppedTrainer(Worker):
                 self.end_batch()
             self.transport.flush()
             self.replicas.final_sync()
-            own = {"steps": float(self.steps - self._steps_before_pass), "left": float(not finished), "ranks": 1.0}
-            total = self.collectives.sum_over_all(own)
+            local = {"steps": float(self.steps - self._steps_before_pass), "left": float(not finished), "ranks": 1.0}
+            total = self.collectives.sum_over_all(local)
             finished = not total["left"]
-            mean = -(-int(total["steps"]) // int(total["ranks"]))
-            self.steps = self._steps_before_pass + (planned.steps if finished else mean)
+            mean_steps = math.ceil(total["steps"] / total["ranks"])
+            pass_steps = planned.steps if finished else mean_steps
+            self.steps = self._steps_before_pass + pass_steps
         self.replicas.next_segment()
         self._is_in_pass = False
-        within_epoch = finished and planned.stop < planned.end
-        self.position = (
-            planned.sampler.position(planned.stop) if within_epoch else DataPosition(self.position.epoch + 1)
-        )
+        if finished and planned.stop < planned.end:  # --max-steps has ended the pass within its epoch
+            self.position = planned.sampler.position(planned.stop)
+        else:
+            self.position = DataPosition(self.position.epoch + 1)
 
     def begin_own_batches(self) -> None:
         """Before a step on the caller's own batch, give elastic replicas a segment, in which none is dispatched."""
         if self.collectives.is_elastic and not self._has_own_segment:
             self.segments.add(0, 0, steps=self.steps)
-            self.replicas.mixer.step, self._has_own_segment = self.steps, True
+            self.replicas.mixer.step = self.steps
+            self._has_own_segment = True
             self.assignment = self.replicas.begin_segment()
 
     def end_own_batches(self) -> None:
@@ -301,24 +325,31 @@ class SteppedTrainer(Worker):
         self.executor.run(schedules.program(self.plan.schedule, spec, self.world.stage, numbers))
         means = self._step_means()
         self._share_assigned_attributes()
-        self.steps, self._trained, self._is_averaged = self.steps + 1, self._counted + 1, False
-        self.samples += sum(len(each) for each in weights)
+        self.steps += 1
+        self._trained = self._counted + 1
+        self._is_averaged = False
+        self.samples += sum(len(sample_weights) for sample_weights in weights)
         self.live_stats.updated(self.samples)
         self._stop_clocks(started)
         return means
 
     def _supply_step(self, inputs: Sequence[Tensors], weights: Tensors) -> range:
         """Number a step's micro-batches, and hand them to the executor."""
-        parts = len(weights)
-        first = -(-self._next_microbatch // parts) * parts
-        numbers, self._next_microbatch = range(first, first + parts), first + parts
-        spec = self._spec = replace(self.plan.spec, microbatches=parts, mixed=self.replicas.mixer.step)
-        if parts not in self._checked_lengths:
-            validate(self.plan.schedule, spec, parts)
-            self._checked_lengths.add(parts)
-        name = (self.steps * self.world.num_pipelines + self.world.pipeline) * self.max_microbatches
-        self.stage.name_of = lambda microbatch: name + microbatch - first
-        targets: Iterator[tuple[int, Tensors]] = ((number, (each,)) for number, each in enumerate(weights, first))
+        microbatches = len(weights)
+        # Schedules expect a step to begin at a multiple of its length.
+        first = math.ceil(self._next_microbatch / microbatches) * microbatches
+        numbers = range(first, first + microbatches)
+        self._next_microbatch = first + microbatches
+        spec = replace(self.plan.spec, microbatches=microbatches, mixed=self.replicas.mixer.step)
+        self._spec = spec
+        if microbatches not in self._checked_lengths:
+            validate(self.plan.schedule, spec, microbatches)
+            self._checked_lengths.add(microbatches)
+        first_name = (self.steps * self.world.num_pipelines + self.world.pipeline) * self.max_microbatches
+        self.stage.name_of = lambda microbatch: first_name + microbatch - first
+        targets: Iterator[tuple[int, Tensors]] = (
+            (number, (sample_weights,)) for number, sample_weights in enumerate(weights, first)
+        )
         self.hooks.inputs = InputSupply(enumerate(inputs, first))
         self.hooks.targets = TargetSupply(
             targets,
@@ -337,9 +368,10 @@ class SteppedTrainer(Worker):
         self._end_step()
 
     def _step_means(self) -> dict[str, float]:
-        criterion, sums = self.task.criterion, self.stage.take_sums()
-        own = torch.tensor([float(sums.get(name, 0.0)) for name in criterion.names], dtype=torch.float64)
-        (values,) = self._from_stage(self.world.last_worker, (own,))
+        criterion = self.task.criterion
+        sums = self.stage.take_sums()
+        local_sums = torch.tensor([float(sums.get(name, 0.0)) for name in criterion.names], dtype=torch.float64)
+        (values,) = self._from_stage(self.world.last_worker, (local_sums,))
         means = criterion.means(dict(zip(criterion.names, values.tolist(), strict=True)))
         if self.world.is_last_stage:
             self.log.own_loss = means["loss"]
@@ -352,16 +384,21 @@ class SteppedTrainer(Worker):
             return
         for name, stage in model.recipe.plan.assigned_by_stage(self.plan.counts).items():
             path, _, key = name.rpartition(".")
-            module, source = model.recipe.template.get_submodule(path), self.plan.spec.worker_of(stage)
+            module = model.recipe.template.get_submodule(path)
+            source = self.plan.spec.worker_of(stage)
             value = getattr(module, key, None) if self.world.stage == source else None
-            is_small = isinstance(value, torch.Tensor) and value.numel() <= SHARED_ELEMENTS
-            is_plain = isinstance(value, bool | int | float | str)
-            sent = (value.detach().cpu(),) if isinstance(value, torch.Tensor) and is_small else ()
-            found = self._from_stage(source, (to_host_data(value),) if is_plain else sent)
-            if found and self.world.stage != source:
-                setattr(
-                    module, key, from_host_data(found[0]) if is_host_data(found[0]) else found[0].to(self.world.device)
-                )
+            sent: Tensors = ()
+            if isinstance(value, bool | int | float | str):
+                sent = (to_host_data(value),)
+            elif isinstance(value, torch.Tensor) and value.numel() <= SHARED_ELEMENTS:
+                sent = (value.detach().cpu(),)
+            received = self._from_stage(source, sent)
+            if not received or self.world.stage == source:
+                continue
+            if is_host_data(received[0]):
+                setattr(module, key, from_host_data(received[0]))
+            else:
+                setattr(module, key, received[0].to(self.world.device))
 
     def _from_stage(self, source: int, tensors: Tensors) -> Tensors:
         """Return the host tensors of one stage on all stages of this pipeline."""
@@ -380,10 +417,10 @@ class SteppedTrainer(Worker):
         if isinstance(self.collectives, ElasticCollectives):
             live = tuple(self.collectives.elastic_group.live_pipelines())
         self.executor.share_tied_weight(self._next_microbatch)
-        found = self.evaluator.evaluate(data, len(live), live.index(self.world.pipeline), predicts=predicts)
-        if found is None:
+        evaluated = self.evaluator.evaluate(data, len(live), live.index(self.world.pipeline), predicts=predicts)
+        if evaluated is None:
             raise Fenced(f"pipeline {self.world.pipeline} was cut off from the job during an evaluation")
-        return found
+        return evaluated
 
     def forward(
         self, inputs: Sequence[Tensors], weights: Tensors, recorder: OutputRecorder
@@ -392,19 +429,25 @@ class SteppedTrainer(Worker):
 
         Called by all stages of a pipeline.
         """
-        world, weights = self.world, self._from_stage(0, weights)
+        world = self.world
+        weights = self._from_stage(0, weights)
         hooks = Hooks(inputs=InputSupply(enumerate(inputs)), targets=lambda k: ((weights[k].to(world.device),), None))
         self.executor.share_tied_weight(self._next_microbatch)
         program = schedules.forward_only(self.plan.spec, world.stage, range(len(weights)))
         with recorder.recording():
             sums = run_validation(self.executor, self.transport, program, hooks)
         loss = self.task.criterion.means(sums)["loss"] if recorder.has_loss else None
-        found, error = recorder.take(), recorder.error
-        own = loss, found, error and describe_failure(error, "recording the outputs", world.rank)
-        shared, found, problem = transfer(own, world.pipeline_group(), source=world.last_worker)
+        recorded = recorder.take()
+        error = recorder.error
+        local_problem = None
+        if error:
+            local_problem = describe_failure(error, "recording the outputs", world.rank)
+        local_result = (loss, recorded, local_problem)
+        shared_loss, recorded, problem = transfer(local_result, world.pipeline_group(), source=world.last_worker)
         if problem:
             raise error or UserError(problem)
-        return shared, *(found or (None, None))
+        outputs, labels = recorded or (None, None)
+        return shared_loss, outputs, labels
 
     def load(self, resume: ResumeState | None) -> None:
         """Load a checkpoint, or else the weights of --init if there are any, and synchronise the replicas."""
@@ -414,7 +457,8 @@ class SteppedTrainer(Worker):
         self.replica_state.load_replica_checkpoint = checkpoints.load_replica_checkpoint
         self.replicas.initial_sync(self.replica_state)
         if resume is not None:
-            self.steps, self.position = resume.updates, resume.position
+            self.steps = resume.updates
+            self.position = resume.position
             self.settings = with_stored_batching(self.settings, resume.settings)
             self.plan = replace(self.plan, settings=self.settings)
 
@@ -446,6 +490,7 @@ class SteppedTrainer(Worker):
 
     def raise_on_all(self, outcome: object) -> None:
         """Raise `UserError` on all ranks if that is the `outcome` on any."""
-        problem = self.collectives.first_problem(str(outcome) if isinstance(outcome, UserError) else None)
+        local_problem = str(outcome) if isinstance(outcome, UserError) else None
+        problem = self.collectives.first_problem(local_problem)
         if problem is not None:
             raise UserError(problem)

@@ -50,10 +50,8 @@ class Trainer(Worker):
         self._supplied: MicrobatchSampler | None = None  # the sampler that the data loaders follow
         self._bytes_logged: Mapping[str, float] = {}  # sent to other replicas, up to the last sync point
         self._segment_start = 0.0
-        self.monitor, self.test_output = (
-            Monitor(self.plan, self.task, self.collectives),
-            PredictionOutput(None, None, {}),
-        )
+        self.monitor = Monitor(self.plan, self.task, self.collectives)
+        self.test_output = PredictionOutput(None, None, {})
         super().build()
         self.checkpoints.best_steps = self.monitor.best_steps
         if self.step_schedule.cuts_on_request:
@@ -63,8 +61,11 @@ class Trainer(Worker):
     def own_states(self) -> list[Stateful]:
         may_move = self.settings.snapshot_every is not None  # to hosts that cannot read the best checkpoint
         in_memory = self.settings.load_best_model_at_end and (self.settings.checkpoint is None or may_move)
-        self._best_weights = BestWeights(self.stage, self.guard) if in_memory and not self.settings.evaluate else None
-        return [self.monitor] if self._best_weights is None else [self.monitor, self._best_weights]
+        self._best_weights: BestWeights | None = None
+        if not in_memory or self.settings.evaluate:
+            return [self.monitor]
+        self._best_weights = BestWeights(self.stage, self.guard)
+        return [self.monitor, self._best_weights]
 
     def run(self) -> None:
         """Train from the current position to the end of the step schedule.
@@ -72,9 +73,12 @@ class Trainer(Worker):
         Raises:
             Preempted: the job has saved after a signal, and this pipeline stops.
         """
-        replicas, segments = self.replicas, self.segments
-        first = segments.batch_indices(0)[0] if segments.sync_points and not self.collectives.joined_late else None
-        self.log.begin(self.batches, first)
+        replicas = self.replicas
+        segments = self.segments
+        first_batch_index = None
+        if segments.sync_points and not self.collectives.joined_late:
+            first_batch_index = segments.batch_indices(0)[0]
+        self.log.begin(self.batches, first_batch_index)
         self._begin()
         try:
             with replicas.rejoin_if_fenced():
@@ -92,13 +96,17 @@ class Trainer(Worker):
             self.checkpoints.save_emergency()
             raise
         finally:
-            self.hooks.inputs = self._supplied = None  # ends the loader processes, which a script would else keep
+            # Dropping the supply ends the loader processes, which would otherwise last as long as the script.
+            self.hooks.inputs = None
+            self._supplied = None
         replicas.close()
 
     def train_segment(self, assignment: BatchAssignment) -> None:
         """Run the pipeline schedule over the batches of one segment, until the pipeline has drained."""
-        started = self._segment_start = perf_counter()
-        self.assignment, self._counted = assignment, assignment.first
+        started = perf_counter()
+        self._segment_start = started
+        self.assignment = assignment
+        self._counted = assignment.first
         self.live_stats.begin(self.samples)
         self._spec = self.plan.spec.for_segment(assignment.first, mixed=self.replicas.mixer.step)
         if assignment.samples is not self._supplied:
@@ -110,26 +118,28 @@ class Trainer(Worker):
     def after_update(self, microbatch: int) -> None:
         """Count and log the optimiser step that ended with `microbatch`."""
         self._end_step()
-        assignment, batch = self.assignment, microbatch // self.plan.microbatches
-        self.samples += sum(assignment.length(each) for each in range(self._counted, batch + 1))
+        assignment = self.assignment
+        batch = microbatch // self.plan.microbatches
+        self.samples += sum(assignment.length(uncounted) for uncounted in range(self._counted, batch + 1))
         self._counted = batch + 1
         self.live_stats.updated(self.samples)
         self.replicas.after_update(assignment, microbatch)
         self.checkpoints.poll()
         if self.world.is_last_stage:  # only it has a loss
             batch_index = assignment.batch_index(batch)
-            self.batches_left = self.step_schedule.total_batches - self.segments.batch(batch_index) - 1
-            self.log.updated(
-                self.segments.batch(batch_index) + 1, batch_index, self.stage.take_sums(), self.stage.grad_norm
-            )
+            batches_done = self.segments.batch(batch_index) + 1
+            self.batches_left = self.step_schedule.total_batches - batches_done
+            self.log.updated(batches_done, batch_index, self.stage.take_sums(), self.stage.grad_norm)
 
     def on_sync_point(self, segment: int) -> None:
         """Log, validate and checkpoint at the end of a segment, while all replicas have the same weights."""
         started = perf_counter()
         self._intervals.append((self._segment_start, started))
-        batches = self.batches = self.segments.sync_points[segment]
+        batches = self.segments.sync_points[segment]
+        self.batches = batches
         self.lr_scheduler.advance(self.step_schedule.updates_after(batches))
-        end, stats = self.segments.batch_indices(segment)[1], self.replicas.sync_stats()
+        end = self.segments.batch_indices(segment)[1]
+        stats = self.replicas.sync_stats()
         self.log.stopped(batches, end, stats, pipeline=self.world.pipeline, samples=float(self.samples))
         self._log_traffic()
         if self.step_schedule.ends_epoch(batches):
@@ -138,23 +148,30 @@ class Trainer(Worker):
         self.log.paused(perf_counter() - started)
 
     def _validate_and_save(self, segment: int) -> None:
-        batches, schedule, monitor = self.batches, self.step_schedule, self.monitor
+        batches = self.batches
+        schedule = self.step_schedule
+        monitor = self.monitor
         pipelines, index = self.replicas.size_and_index()
         asked = monitor.agree(TrainerControl())
         validates = schedule.validates(batches) or (asked.should_training_stop and schedule.validate_every > 0)
-        shards = self._run_validation(pipelines, index, self._may_give_up_validation()) if validates else {}
+        shards: dict[str, Shard] | None = {}
+        if validates:
+            shards = self._run_validation(pipelines, index, self._may_give_up_validation())
         decision = self.interrupts.vote(live=pipelines, validated=shards is not None)
         if shards and not decision.unvalidated:
             self._after_validation(shards)
             asked = monitor.agree(asked)
-        stopping = bool(decision.number) or asked.should_training_stop
+
+        is_signalled = bool(decision.number)
+        stopping = is_signalled or asked.should_training_stop
         is_wanted = self.settings.checkpoint is not None and (stopping or decision.due or asked.should_save)
-        if decision.snapshot or decision.number:
-            self._snapshot(stopping=bool(decision.number), unvalidated=decision.unvalidated)
-        # With snapshots, most segments that end early do so for one.
-        is_planned = (
-            schedule.checkpoints(batches) if self.settings.snapshot_every else self.segments.checkpoints(segment)
-        )
+        if decision.snapshot or is_signalled:
+            self._snapshot(stopping=is_signalled, unvalidated=decision.unvalidated)
+        if self.settings.snapshot_every:
+            # Most segments that end early do so for a snapshot, and need no checkpoint.
+            is_planned = schedule.checkpoints(batches)
+        else:
+            is_planned = self.segments.checkpoints(segment)
         if is_wanted or is_planned:
             self.interrupts.stop_clock()
             self.checkpoints.save(
@@ -181,44 +198,52 @@ class Trainer(Worker):
 
     def _may_give_up_validation(self) -> bool:
         """Return whether a signal ends a validation; not if pipelines that may stay need its result."""
-        settings, callbacks = self.settings, self.task.evaluation.callbacks
+        settings = self.settings
+        callbacks = self.task.evaluation.callbacks
         is_needed = self.lr_scheduler.stateful or settings.keeps_best or settings.early_stopping_patience or callbacks
         return settings.saves_state and not (self.collectives.is_elastic and is_needed)
 
     def _own_shard(self) -> tuple[int, int]:
         """Return the number of live pipelines as far as this one knows, and its index among them."""
-        live = self.collectives.from_last_stage(sorted({*self.replicas.participants().live, self.world.pipeline}))
+        known_live = sorted({*self.replicas.participants().live, self.world.pipeline})
+        live = self.collectives.from_last_stage(known_live)
         return len(live), live.index(self.world.pipeline)
 
     def _run_validation(self, pipelines: int, index: int, interruptible: bool = False) -> dict[str, Shard] | None:
         """Run this pipeline's shard of each validation set; None if a signal has ended that."""
         shards = {}
         for name, data in self.task.validation_sets.items():
-            if (shard := self.evaluator.run(data, pipelines, index, interruptible=interruptible)) is None:
+            shard = self.evaluator.run(data, pipelines, index, interruptible=interruptible)
+            if shard is None:
                 return None
             shards[name] = shard
         return shards
 
     def _after_validation(self, shards: Mapping[str, Shard]) -> None:
         """Compute and log the metrics, and pass them on. If that fails, the training so far is saved."""
-        results, metrics = [], dict[str, Any]()
+        results = []
+        metrics: dict[str, Any] = {}
         for name, shard in shards.items():
             try:
-                found = self.evaluator.join(shard)
+                evaluated = self.evaluator.join(shard)
             except Exception:
-                self._save_unvalidated() if self.evaluator.has_failed else None
+                if self.evaluator.has_failed:
+                    self._save_unvalidated()
                 raise
-            if found is None:  # this pipeline meets the reason at its next request
+            if evaluated is None:  # this pipeline meets the reason at its next request
                 return
-            results.append(found)
-            metrics |= prefixed(found.metrics, "eval", name)
-        if isinstance(problem := attempt(lambda: self.monitor.check(metrics)), UserError):
+            results.append(evaluated)
+            metrics |= prefixed(evaluated.metrics, "eval", name)
+        problem = attempt(lambda: self.monitor.check(metrics))
+        if isinstance(problem, UserError):
             self._save_unvalidated()
             raise problem
         is_plain = "" in shards and self.task.evaluation.compute_metrics is None and not self.settings.eval_steps
         self.log.validated(self.batches, results[0].sums, {} if is_plain else metrics)
-        if not self.settings.evaluate and (line := self.lr_scheduler.after_validation(self.batches, results[0].sums)):
-            self.log.info(line)
+        if not self.settings.evaluate:
+            rate_message = self.lr_scheduler.after_validation(self.batches, results[0].sums)
+            if rate_message:
+                self.log.info(rate_message)
         self.monitor.evaluated(self.batches, metrics)
         step = self.step_schedule.updates_after(self.batches)
         if self._best_weights is not None and self.monitor.best.step == step:
@@ -245,7 +270,8 @@ class Trainer(Worker):
         snapshots = self.checkpoints.snapshots
         if snapshots is not None and not snapshots.is_shared:
             with suppress(Fenced):  # this pipeline meets that again
-                if saved := self.checkpoints.save_collected(self.batches, snapshots.final_directory):
+                saved = self.checkpoints.save_collected(self.batches, snapshots.final_directory)
+                if saved:
                     logger.info(f"the final checkpoint is {saved} on {self.world.host}")
         if self.settings.load_best_model_at_end:
             self._load_best()
@@ -254,23 +280,26 @@ class Trainer(Worker):
 
     def _load_best(self) -> None:
         self.collectives.barrier()  # the last checkpoint is complete
-        best, kept = self.collectives.from_last_stage(self.monitor.best_checkpoint()), self._best_weights
-        if kept is not None and kept.step is not None and kept.step == self.monitor.best.step:
-            kept.restore()
-            best = f"step {kept.step}", kept.step
+        best = self.collectives.from_last_stage(self.monitor.best_checkpoint())
+        in_memory = self._best_weights
+        if in_memory is not None and in_memory.step is not None and in_memory.step == self.monitor.best.step:
+            in_memory.restore()
+            best = f"step {in_memory.step}", in_memory.step
         elif best is not None:
             self.checkpoints.load_weights(best[0])
         if best is not None:
-            self.monitor.loaded(best[1])
-            self.log.info(f"loaded the weights of {best[0]}")
+            source, step = best
+            self.monitor.loaded(step)
+            self.log.info(f"loaded the weights of {source}")
         if best is None or best[1] != self.monitor.best.step:
             self.log.warning("warning: no checkpoint has the weights of the best validation, so they are not loaded")
 
     def _predict(self) -> None:
         test = self.task.evaluation.test
-        found = None if test is None else self.evaluator.evaluate(test, *self._own_shard(), predicts=True)
-        if found is not None:
-            self.test_output = PredictionOutput(*found.outputs, prefixed(found.metrics, "test"))
+        if test is not None:
+            evaluated = self.evaluator.evaluate(test, *self._own_shard(), predicts=True)
+            if evaluated is not None:
+                self.test_output = PredictionOutput(*evaluated.outputs, prefixed(evaluated.metrics, "test"))
         if self.test_output.metrics:
             self.log.info(metrics_line(self.step_schedule.updates_after(self.batches), self.test_output.metrics))
             self.monitor.log(self.batches, self.test_output.metrics)
@@ -279,30 +308,36 @@ class Trainer(Worker):
         """Validate the current weights and predict, in place of `run`; called by all ranks."""
         with closing(self.monitor):
             self.monitor.name_run()
-            if shards := self._run_validation(*self.replicas.size_and_index()):
+            shards = self._run_validation(*self.replicas.size_and_index())
+            if shards:
                 self._after_validation(shards)
             self._predict()
         self.log.close()
 
     def _log_traffic(self) -> None:
         """Log the bytes that all ranks have sent to other replicas since the last sync point."""
-        stats, reduced = self.replicas.sync_stats(), self.replicas.reducer.bytes_sent
-        total = {name: reduced + stats.get(key, 0) for name, key in TRAFFIC.items()}
-        new = {name: sent - self._bytes_logged.get(name, 0) for name, sent in total.items()}
-        self._bytes_logged = total
-        self.log.sent(self.batches, self.collectives.sum_over_all(new))
+        stats = self.replicas.sync_stats()
+        reduced_bytes = self.replicas.reducer.bytes_sent
+        total_bytes = {name: reduced_bytes + stats.get(key, 0) for name, key in TRAFFIC.items()}
+        new_bytes = {name: sent - self._bytes_logged.get(name, 0) for name, sent in total_bytes.items()}
+        self._bytes_logged = total_bytes
+        self.log.sent(self.batches, self.collectives.sum_over_all(new_bytes))
 
     # --- data
 
     def _supply_data(self, assignment: BatchAssignment) -> None:
         """Start the data loaders: of the inputs on the first stage, of the targets on the last."""
         self._supplied = assignment.samples
-        train, span = self.task.train, (assignment.samples, assignment.begin, assignment.end)
+        train = self.task.train
+        span = (assignment.samples, assignment.begin, assignment.end)
         self.hooks.is_empty = lambda microbatch: self.assignment.is_empty(microbatch)
         if self.world.stage == 0:
             feed = self._feed(train.inputs, *span, self._workers())
             warns = self.world.rank in input_ranks(self.world)[:1]  # one rank per host
-            self.hooks.inputs = InputSupply(self._loading.watch(iter(feed)) if warns else iter(feed))
+            if warns:
+                self.hooks.inputs = InputSupply(self._loading.watch(iter(feed)))
+            else:
+                self.hooks.inputs = InputSupply(iter(feed))
         if self.world.is_last_stage:
             may_differ = self.task.criterion.uneven or self.collectives.is_elastic or self.settings.unequal_batches
             self.hooks.targets = TargetSupply(
@@ -327,13 +362,14 @@ class Trainer(Worker):
 
     @override
     def make_log(self) -> TrainingLog | NullTrainingLog:
-        collectives, in_step = self.collectives, SynchronousExchange(self.collectives.sum_over_pipelines)
+        collectives = self.collectives
+        synchronous_exchange = SynchronousExchange(self.collectives.sum_over_pipelines)
         return TrainingLog(
             self.settings,
             self.step_schedule,
             self.task.criterion,
             is_logging_rank=collectives.is_logging_rank,
-            listeners=collectives.metrics_channel() if self.step_schedule.syncs_at_epoch_end else in_step,
+            listeners=collectives.metrics_channel() if self.step_schedule.syncs_at_epoch_end else synchronous_exchange,
             length=self.sampler.batch_length if collectives.is_elastic else self.sampler.joint_length,
             rate=self.lr_scheduler.logged,
             progress=self.progress,

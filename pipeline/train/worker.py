@@ -86,11 +86,17 @@ class Worker(ABC):
         transport: Transport,
         slowdowns: Slowdowns = NO_SLOWDOWNS,
     ) -> None:
-        self.plan, self.task, self.collectives, self.transport = plan, task, collectives, transport
-        self.world, self.settings, self.step_schedule = collectives.world, plan.settings, plan.step_schedule
+        self.plan = plan
+        self.task = task
+        self.collectives = collectives
+        self.transport = transport
+        self.world = collectives.world
+        self.settings = plan.settings
+        self.step_schedule = plan.step_schedule
         self.world.last_worker = plan.spec.last_worker
         self.batches = plan.step_schedule.start  # done at the last sync point
-        self.samples, self.seconds = 0, 0.0  # trained by this pipeline, and the time that took
+        self.samples = 0  # trained by this pipeline
+        self.seconds = 0.0  # spent on training them
         self.guard = RLock()  # held while the weights change, and while they are copied
         self.assignment: BatchAssignment  # of the current segment
         self._counted = 0  # batches that `samples` includes
@@ -149,20 +155,22 @@ class Worker(ABC):
 
         If it is `interruptible`, a signal ends it early, and the result is None.
         """
-        val, world = data, self.world
+        world = self.world
         sampler = ValidationSampler(
-            size=val.size,
+            size=data.size,
             batch_size=self.settings.batch_size_of(world.pipeline),
             pipelines=pipelines,
             pipeline=pipeline,
             microbatches=self.settings.microbatches_of(world.pipeline),
             min_samples=2 if has_batch_norm(self.task.model, without_statistics=True) else 1,
         )
-        hooks = validation_hooks(
-            self._feed(val.inputs, sampler, 0, None, self._workers()) if world.stage == 0 else None,
-            self._feed(val.targets, sampler, 0, None, 0) if world.is_last_stage else None,
-            device=world.device,
-        )
+        inputs = None
+        if world.stage == 0:
+            inputs = self._feed(data.inputs, sampler, 0, None, self._workers())
+        targets = None
+        if world.is_last_stage:
+            targets = self._feed(data.targets, sampler, 0, None, 0)
+        hooks = validation_hooks(inputs, targets, device=world.device)
         if interruptible:
             give_up = self.interrupts.pipeline_is_signalled
             return run_interruptible_validation(
@@ -200,7 +208,8 @@ class Worker(ABC):
 
     def status(self) -> dict[str, Any]:
         """Return this rank's live status, for `heturun top` and hang reports; safe to call from any thread."""
-        throughput, participants = self.live_stats.throughput(), self.replicas.participants()
+        throughput = self.live_stats.throughput()
+        participants = self.replicas.participants()
         return {
             "rank": self.world.rank,
             "standing": self.executor.flight_recorder.status(perf_counter()),
@@ -221,7 +230,8 @@ class Worker(ABC):
 
     def report(self, *, steps: int | None = None) -> RankReport:
         """Return this rank's report, with the spans of its last `steps` (None: all that were kept), in Unix time."""
-        offset, stats = time() - perf_counter(), self.replicas.sync_stats()
+        unix_offset = time() - perf_counter()
+        stats = self.replicas.sync_stats()
         return RankReport(
             rank=self.world.rank,
             host=self.world.host,
@@ -235,8 +245,8 @@ class Worker(ABC):
             peak_bytes=peak_memory_bytes(str(self.world.device)),
             bytes_sent=self.transport.bytes_sent + self.replicas.reducer.bytes_sent + int(stats.get("mixed_bytes", 0)),
             mixing={**stats, "lost": list(self.replicas.lost)} if stats else None,
-            stretches=tuple((begin + offset, end + offset) for begin, end in self._intervals),
-            spans=tuple(shift(self.recorder.spans(steps=steps), offset)),
+            stretches=tuple((begin + unix_offset, end + unix_offset) for begin, end in self._intervals),
+            spans=tuple(shift(self.recorder.spans(steps=steps), unix_offset)),
         )
 
     def _busy_and_blocked_s(self) -> tuple[float, float]:
@@ -245,11 +255,15 @@ class Worker(ABC):
     # --- construction
 
     def build(self) -> None:
-        plan, task, collectives, world = self.plan, self.task, self.collectives, self.world
+        plan = self.plan
+        task = self.task
+        collectives = self.collectives
+        world = self.world
         self.stage = self._make_stage()
         world.barrier("building the stages")
         if world.num_pipelines > 1 and (plan.unequal or not collectives.is_elastic):
-            check_sections(split_stage(self.stage, plan.sections().held_by(world.pipeline, world.stage)), collectives)
+            held_sections = plan.sections().held_by(world.pipeline, world.stage)
+            check_sections(split_stage(self.stage, held_sections), collectives)
         self.stage.name_of = lambda microbatch: self.assignment.name(microbatch)
         self.segments, self.sampler = self.plan_segments()
         components = make_sync_components(
@@ -265,8 +279,10 @@ class Worker(ABC):
             model=task.model,
             uneven=task.criterion.uneven,
         )
-        self.replicas, self.interrupts = components.replicas, Interrupts(plan, collectives, components.replicas)
-        self._health, self.lr_scheduler = components.health, self._make_lr_scheduler()
+        self.replicas = components.replicas
+        self.interrupts = Interrupts(plan, collectives, components.replicas)
+        self._health = components.health
+        self.lr_scheduler = self._make_lr_scheduler()
         self.cuda_timer = self._make_cuda_timer()
         self._end_step = self.recorder.end_step if self.cuda_timer is None else self.cuda_timer.end_step
         self.hooks = Hooks(
@@ -280,12 +296,14 @@ class Worker(ABC):
         self.log: TrainingLog | NullTrainingLog = self.make_log() if world.is_last_stage else NullTrainingLog()
         self.live_stats = LiveStats(self._busy_and_blocked_s, now=perf_counter)
         norms = [LaggedNormState(self.executor.lagged_norm)] if plan.clips_with_lag else []
-        self.stage.origins.init, self.stage.origins.self_contained = self.settings.init, self.settings.self_contained
+        self.stage.origins.init = self.settings.init
+        self.stage.origins.self_contained = self.settings.self_contained
         states = States(
             [*_stage_states(self.stage), *norms, *self.lr_scheduler.stateful, *components.stateful, *self.own_states()]
         )
         self._divergence = DivergenceCheck(self.stage)
-        self.states, self.checkpoints = states, self.make_checkpoints(plan, states)
+        self.states = states
+        self.checkpoints = self.make_checkpoints(plan, states)
         self.replica_state = StageReplicaState(
             self.stage, states, self.executor, self.guard, self.checkpoints.load_replica_checkpoint, components.sections
         )
@@ -305,7 +323,8 @@ class Worker(ABC):
         )
 
     def _make_stage(self) -> Stage:
-        settings, spec = self.settings, self.plan.spec
+        settings = self.settings
+        spec = self.plan.spec
         options = StageOptions(
             seed=settings.seed,
             pipeline=self.world.pipeline,
@@ -334,7 +353,9 @@ class Worker(ABC):
         check_splittable(stage.user_optimizer, workers=max(self.world.placement.depths))
         check_16_bit_updates(stage.user_optimizer, stage.weights, self.world)
         if stage.weights.views and settings.synchroniser in SERVED:
-            view, base = (stage.weights.slots[slot].name for slot in next(iter(stage.weights.views.items())))
+            view_slot, base_slot = next(iter(stage.weights.views.items()))
+            view = stage.weights.slots[view_slot].name
+            base = stage.weights.slots[base_slot].name
             raise UserError(
                 f"{base} and {view} are two Parameters over the same memory, which the servers of --sync "
                 f"{settings.synchroniser} would train apart; choose another synchroniser"
@@ -342,10 +363,13 @@ class Worker(ABC):
         return stage
 
     def _make_lr_scheduler(self) -> LRScheduler | UserLRScheduler:
-        bound, add_up = self.stage.user_optimizer, self.collectives.sum_over_all
-        if bound is not None and bound.lr_factors is None:
-            return UserLRScheduler(bound, self.plan, self.task, add_up=add_up, guard=self.guard)
-        factor = bound.lr_factors[0] if bound is not None and bound.lr_factors else 1.0
+        user_optimizer = self.stage.user_optimizer
+        add_up = self.collectives.sum_over_all
+        if user_optimizer is not None and user_optimizer.lr_factors is None:
+            return UserLRScheduler(user_optimizer, self.plan, self.task, add_up=add_up, guard=self.guard)
+        factor = 1.0
+        if user_optimizer is not None and user_optimizer.lr_factors:
+            factor = user_optimizer.lr_factors[0]
         return LRScheduler(self.plan, self.task, pipelines=self.world.num_pipelines, add_up=add_up, first_group=factor)
 
     def _make_cuda_timer(self) -> CudaTimer | None:
@@ -364,7 +388,7 @@ class Worker(ABC):
         if timing is not None:
             share = self.settings.relative_microbatch_size(self.world.pipeline)
             blocks = {key: self.plan.counts[stage] for key, stage in self.plan.spec.stages_of(self.world.stage).items()}
-            seconds = {op: each * share for op, each in timing.seconds.items()}
+            seconds = {op: duration * share for op, duration in timing.seconds.items()}
             device = EmulatedDevice(seconds, timing.clock, blocks=blocks if self.settings.emulate_blocks else None)
         attempt = current_attempt(os.environ)
         straggler = make_straggler(
@@ -396,8 +420,8 @@ class Worker(ABC):
 
 def _stage_states(stage: Stage) -> list[Stateful]:
     """Return the stage's stateful parts, in the order in which they are loaded."""
-    bound = stage.user_optimizer
-    optimizer = OptimizerState(stage) if bound is None else UserOptimizerState(bound, stage.weights)
+    user_optimizer = stage.user_optimizer
+    optimizer = OptimizerState(stage) if user_optimizer is None else UserOptimizerState(user_optimizer, stage.weights)
     parts: list[Stateful] = [WeightsState(stage), optimizer, UpdatesState(stage)]
     if stage.options.amp is torch.float16:
         parts.append(LossScaleState(stage.scaler))
@@ -408,18 +432,20 @@ def _slowed_down(handlers: Handlers, *, device: EmulatedDevice | None, straggler
     """Wrap the executor's handlers so that they take as long as --emulate and --hetero say."""
     if device is not None:
         handlers = device.wrap(handlers)
-    return handlers if straggler is None else slowed(handlers, straggler)
+    if straggler is not None:
+        handlers = slowed(handlers, straggler)
+    return handlers
 
 
 def input_ranks(world: World) -> list[int]:
     """Return the ranks on this host that read inputs: its first stages."""
     places = world.places
     if world.launcher == "heturun":
-        here = [rank for rank, place in enumerate(places) if place.host == places[world.rank].host]
+        host_ranks = [rank for rank, place in enumerate(places) if place.host == places[world.rank].host]
     else:  # other launchers give a host consecutive ranks, whatever hosts the layout names
         first = world.rank - world.local_rank
-        here = list(range(first, first + world.local_size))
-    return [rank for rank in here if places[rank % len(places)].stage == 0]
+        host_ranks = list(range(first, first + world.local_size))
+    return [rank for rank in host_ranks if places[rank % len(places)].stage == 0]
 
 
 def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World, *, elastic: bool) -> int:
