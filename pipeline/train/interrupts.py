@@ -32,7 +32,11 @@ from pipeline.train.plan import RunPlan
 logger = get_logger(__name__)
 
 # Keys of the votes, which are summed over the ranks.
-SIGNAL, LEAVES, WHOLE_JOB, UNVALIDATED, DUE = "signal ", "leaves ", "whole job", "unvalidated", "due"
+SIGNAL = "signal "
+LEAVES = "leaves "
+WHOLE_JOB = "whole job"
+UNVALIDATED = "unvalidated"
+DUE = "due"
 SNAPSHOT = "snapshot"
 
 
@@ -61,7 +65,8 @@ def signal_votes(watch: SignalWatch, world: World, *, elastic: bool, team: int =
     if not watch.number:
         return {}
     first = world.pipeline - world.pipeline % team  # a team trains, and leaves, together
-    keys = [f"{SIGNAL}{watch.number}", *(f"{LEAVES}{each}" for each in range(first, first + team))]
+    keys = [f"{SIGNAL}{watch.number}"]
+    keys += [f"{LEAVES}{pipeline}" for pipeline in range(first, first + team)]
     if watch.whole_job or world.identity.threads or not elastic:
         keys.append(WHOLE_JOB)
     return dict.fromkeys(keys, 1.0)
@@ -74,11 +79,17 @@ def decide(votes: Mapping[str, float], *, live: int, min_replicas: int) -> Decis
     >>> decide(votes, live=3, min_replicas=2).whole_job, decide(votes, live=3, min_replicas=3).whole_job
     (False, True)
     """
-    numbers, leaving = (
-        frozenset(int(key.removeprefix(kind)) for key in votes if key.startswith(kind)) for kind in (SIGNAL, LEAVES)
+    signals = {int(key.removeprefix(SIGNAL)) for key in votes if key.startswith(SIGNAL)}
+    leaving = frozenset(int(key.removeprefix(LEAVES)) for key in votes if key.startswith(LEAVES))
+    too_few_stay = live - len(leaving) < min_replicas
+    return Decision(
+        number=min(signals, default=0),
+        leaving=leaving,
+        whole_job=bool(signals) and (WHOLE_JOB in votes or too_few_stay),
+        unvalidated=UNVALIDATED in votes,
+        due=DUE in votes,
+        snapshot=SNAPSHOT in votes,
     )
-    whole_job = bool(numbers) and (WHOLE_JOB in votes or live - len(leaving) < min_replicas)
-    return Decision(min(numbers, default=0), leaving, whole_job, UNVALIDATED in votes, DUE in votes, SNAPSHOT in votes)
 
 
 class Interrupts:
@@ -89,13 +100,17 @@ class Interrupts:
     """
 
     def __init__(self, plan: RunPlan, collectives: Collectives, replicas: Replicas) -> None:
-        self._settings, self._step_schedule = plan.settings, plan.step_schedule
-        self._collectives, self._world, self._replicas = collectives, collectives.world, replicas
+        self._settings = plan.settings
+        self._step_schedule = plan.step_schedule
+        self._collectives = collectives
+        self._world = collectives.world
+        self._replicas = replicas
         self.enabled = plan.settings.saves_state or plan.step_schedule.cuts_on_request
         self.is_requested: Callable[[], bool] = lambda: False
         self._watch = current_watch()
         self._early_stop: EarlyStop | None = None
-        self._due_at = self._snapshot_at = inf
+        self._due_at = inf
+        self._snapshot_at = inf
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -129,7 +144,9 @@ class Interrupts:
         return monotonic() >= time and self._world.stage == 0 and self._collectives.is_logging_rank()
 
     def _cutting(self) -> AbstractContextManager[None]:
-        world, replicas, schedule = self._world, self._replicas, self._step_schedule
+        world = self._world
+        replicas = self._replicas
+        schedule = self._step_schedule
         if isinstance(replicas, ElasticReplicas):
             return self._asking_coordinator(replicas)
         if not isinstance(replicas, StaticReplicas):
@@ -173,18 +190,21 @@ class Interrupts:
         if not self.enabled:
             return Decision()
         unvalidated = {} if validated else {UNVALIDATED: 1.0}
-        mine = signal_votes(self._watch, self._world, elastic=self._collectives.is_elastic, team=self._settings.team)
-        mine |= unvalidated
+        local_votes = signal_votes(
+            self._watch, self._world, elastic=self._collectives.is_elastic, team=self._settings.team
+        )
+        local_votes |= unvalidated
         if self._has_come(self._snapshot_at):
-            mine[SNAPSHOT] = 1.0
+            local_votes[SNAPSHOT] = 1.0
             self.restart_snapshot_clock()
         if self._has_come(self._due_at):
-            mine[DUE] = 1.0
+            local_votes[DUE] = 1.0
             self.stop_clock()
         if isinstance(self._replicas, ElasticReplicas):
-            votes = self._replicas.vote(mine) or unvalidated  # without an answer, only what all stages know counts
+            # Without an answer, only what all stages know counts.
+            votes = self._replicas.vote(local_votes) or unvalidated
         else:
-            votes = self._collectives.sum_over_all(mine)
+            votes = self._collectives.sum_over_all(local_votes)
         return decide(votes, live=live, min_replicas=self._settings.min_replicas or 1)
 
     def act(self, decision: Decision, *, updates: int) -> None:

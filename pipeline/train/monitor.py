@@ -33,24 +33,34 @@ RENAMED = {"lr": "learning_rate", "samples_per_s": "samples_per_second", "tokens
 
 
 class Monitor(ValuesOnly):
-    """One rank's part in that, and a `Stateful`.
+    """Tracks the best metric and calls the callbacks and trackers on one rank. Its state is part of checkpoints.
 
     Attributes:
         metrics: of the last validation, or of the best one once its weights are loaded.
         control: what this rank's callbacks have asked for.
     """
 
-    name, shared = "evaluation", True
+    name = "evaluation"
+    shared = True
 
     def __init__(self, plan: RunPlan, task: Task, collectives: Collectives) -> None:
-        self._settings, self._schedule, self._collectives = plan.settings, plan.step_schedule, collectives
-        self._directories = [Path(plan.settings.checkpoint)] if plan.settings.checkpoint else []
-        self._directories += [] if plan.resume is None else [Path(plan.resume.folder).parent]
+        self._settings = plan.settings
+        self._schedule = plan.step_schedule
+        self._collectives = collectives
+        self._directories: list[Path] = []  # where the best checkpoint may be
+        if plan.settings.checkpoint:
+            self._directories.append(Path(plan.settings.checkpoint))
+        if plan.resume is not None:
+            self._directories.append(Path(plan.resume.folder).parent)
         self._callbacks = task.evaluation.callbacks
         self._model = task.model.recipe.template if isinstance(task.model, CutModel) else task.model
-        self._key = metric_key(plan.settings.metric_for_best_model, next(iter(task.validation_sets), ""))
-        self._rule = [self._key, plan.settings.maximises, plan.settings.keeps_best]  # another one begins anew
-        self.best, self.metrics, self.control = BestMetric(), dict[str, Any](), TrainerControl()
+        first_validation_set = next(iter(task.validation_sets), "")
+        self._key = metric_key(plan.settings.metric_for_best_model, first_validation_set)
+        # A run that resumes with another rule forgets the best metric.
+        self._rule = [self._key, plan.settings.maximises, plan.settings.keeps_best]
+        self.best = BestMetric()
+        self.metrics: dict[str, Any] = {}
+        self.control = TrainerControl()
         self._states: list[list[Any]] = []  # of the callbacks, as the last stage had them at the last sync point
         self._is_new_best = False
         self._history: list[dict[str, Any]] = []
@@ -71,13 +81,14 @@ class Monitor(ValuesOnly):
 
     def log_window(self, batches: int, values: Mapping[str, Any]) -> None:
         """Take the values of a progress line; called on last stages alone."""
-        self.log(batches, {RENAMED.get(name, name): each for name, each in values.items() if name != "samples"})
+        self.log(batches, {RENAMED.get(name, name): value for name, value in values.items() if name != "samples"})
 
     def log(self, batches: int, logs: Mapping[str, Any]) -> None:
         """Pass values to the trackers and to `on_log`, if this is the logging rank."""
         if not self._is_logging_rank():
             return
-        step, logs = self._schedule.updates_after(batches), {**logs, "epoch": self._epochs(batches)}
+        step = self._schedule.updates_after(batches)
+        logs = {**logs, "epoch": self._epochs(batches)}
         if self._settings.report_to:
             self._trackers = self._trackers or Trackers(self._settings, self._run)
             self._trackers.log(step, logs)
@@ -91,10 +102,12 @@ class Monitor(ValuesOnly):
 
     def evaluated(self, batches: int, metrics: dict[str, Any]) -> None:
         """Take the metrics of a validation."""
-        self.metrics, step = metrics, self._schedule.updates_after(batches)
+        self.metrics = metrics
+        step = self._schedule.updates_after(batches)
         self.log(batches, metrics)
         self._call("on_evaluate", batches, metrics=dict(metrics))
-        value, periodic = metric_value(metrics, self._key), self._schedule.validation_due(batches)
+        value = metric_value(metrics, self._key)
+        periodic = self._schedule.validation_due(batches)
         self.best = self.best.after(step, value, metrics, self._settings, periodic=periodic)
         self._is_new_best = self._settings.keeps_best and self.best.step == step
 
@@ -110,20 +123,26 @@ class Monitor(ValuesOnly):
 
     def agree(self, before: TrainerControl) -> TrainerControl:
         """Return what was agreed `before`, with what the metric demands and any rank has asked for since."""
-        own, collectives = replace(self.control), self._collectives
-        self.control.should_training_stop = self.control.should_save = False
+        asked = replace(self.control)
+        collectives = self._collectives
+        self.control.should_training_stop = False
+        self.control.should_save = False
         if self._callbacks:
-            votes = {"stop": float(own.should_training_stop), "save": float(own.should_save)}
+            votes = {"stop": float(asked.should_training_stop), "save": float(asked.should_save)}
             votes = collectives.sum_over_all(votes)  # the stages of a pipeline that is lost meanwhile may differ
             votes, self._states = collectives.from_last_stage([votes, callbacks.states_of(self._callbacks)])
-            own = TrainerControl(bool(votes["stop"]), bool(votes["save"]))
-        saves, self._is_new_best = before.should_save or own.should_save or self._is_new_best, False
-        return TrainerControl(before.should_training_stop or own.should_training_stop or self.is_out_of_patience, saves)
+            asked = TrainerControl(bool(votes["stop"]), bool(votes["save"]))
+        saves = before.should_save or asked.should_save or self._is_new_best
+        self._is_new_best = False
+        stops = before.should_training_stop or asked.should_training_stop or self.is_out_of_patience
+        return TrainerControl(stops, saves)
 
     def describe_stop(self, batches: int) -> str:
         """Return the line that says why the run ends early."""
-        why = f"{self._key} has not improved in {self.best.waited} validation(s)"
-        why = why if self.is_out_of_patience else "a callback has asked for it"
+        if self.is_out_of_patience:
+            why = f"{self._key} has not improved in {self.best.waited} validation(s)"
+        else:
+            why = "a callback has asked for it"
         return f"stopping after {self._schedule.updates_after(batches)} steps: {why}"
 
     @property
@@ -136,9 +155,9 @@ class Monitor(ValuesOnly):
         if not self.awaits_checkpoints or self._settings.checkpoint is None:
             return before
         self._collectives.barrier()
-        found = find_step(Path(self._settings.checkpoint), self._schedule.updates_after(batches))
-        if found is not None:
-            self._call("on_save", batches, checkpoint=str(found))
+        checkpoint = find_step(Path(self._settings.checkpoint), self._schedule.updates_after(batches))
+        if checkpoint is not None:
+            self._call("on_save", batches, checkpoint=str(checkpoint))
         return self.agree(before)
 
     def end(self, batches: int) -> None:
@@ -147,7 +166,8 @@ class Monitor(ValuesOnly):
 
     def close(self) -> None:
         """Let the trackers write what is left; needs no other rank."""
-        trackers, self._trackers = self._trackers, None
+        trackers = self._trackers
+        self._trackers = None
         if trackers is not None:
             trackers.close()
 
@@ -158,13 +178,23 @@ class Monitor(ValuesOnly):
         return batches / self._schedule.batches_per_epoch
 
     def _call(self, event: str, batches: int, **more: Any) -> None:
-        settings, logs = self._settings, self._is_logging_rank()
-        if not self._callbacks or (self._collectives.world.identity.threads and not logs):  # threads share callbacks
+        settings = self._settings
+        is_logging_rank = self._is_logging_rank()
+        if not self._callbacks:
             return
-        of_trainer = {
+        if self._collectives.world.identity.threads and not is_logging_rank:  # threads share callbacks
+            return
+        if settings.eval_steps:
+            eval_strategy = "steps"
+        elif self._schedule.validate_every:
+            eval_strategy = "epoch"
+        else:
+            eval_strategy = "no"
+        # Callbacks written for transformers read these names.
+        training_arguments = {
             "metric_for_best_model": settings.metric_for_best_model or self._key,
             "greater_is_better": settings.maximises,
-            "eval_strategy": "steps" if settings.eval_steps else "epoch" if self._schedule.validate_every else "no",
+            "eval_strategy": eval_strategy,
             "output_dir": settings.checkpoint,
         }
         checkpoint = self.best_checkpoint()
@@ -175,23 +205,29 @@ class Monitor(ValuesOnly):
             best_metric=self.best.value,
             best_global_step=self.best.step,
             best_model_checkpoint=checkpoint[0] if checkpoint else None,
-            is_world_process_zero=logs,
-            is_local_process_zero=logs,
+            is_world_process_zero=is_logging_rank,
+            is_local_process_zero=is_logging_rank,
             log_history=self._history,
         )
-        args = SimpleNamespace(**vars(settings) | of_trainer)
+        args = SimpleNamespace(**vars(settings) | training_arguments)
         callbacks.call(self._callbacks, event, args, state, self.control, model=self._model, **more)
 
     # --- the best checkpoint
 
     def best_steps(self) -> tuple[int, ...]:
         """Return the steps of the improvements whose checkpoints are wanted, the best first."""
-        return tuple(step for step, *_ in self.best.improvements) if self._settings.keeps_best else ()
+        if not self._settings.keeps_best:
+            return ()
+        return tuple(step for step, *_ in self.best.improvements)
 
     def best_checkpoint(self) -> tuple[str, int] | None:
         """Return the best checkpoint that exists, and its step; needs no other rank."""
-        found = ((find_step(directory, step), step) for step in self.best_steps() for directory in self._directories)
-        return next(((str(path), step) for path, step in found if path is not None), None)
+        for step in self.best_steps():
+            for directory in self._directories:
+                path = find_step(directory, step)
+                if path is not None:
+                    return str(path), step
+        return None
 
     def loaded(self, step: int) -> None:
         """Note that the weights are those of the improvement at `step` again."""
@@ -201,12 +237,22 @@ class Monitor(ValuesOnly):
 
     def values(self) -> dict[str, Any]:
         followed = {"rule": self._rule, "best": encode(tuple(self.best)), "metrics": encode(self.metrics)}
-        found = {**(followed if self.metrics else {}), "callbacks": self._states, "run": self._run}
-        return {name: value for name, value in found.items() if value}
+        state: dict[str, Any] = {}
+        if self.metrics:
+            state.update(followed)
+        state["callbacks"] = self._states
+        state["run"] = self._run
+        return {name: value for name, value in state.items() if value}
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        self.best = BestMetric(*decode(values["best"])) if values.get("rule") == self._rule else BestMetric()
-        self.metrics = {} if self._settings.evaluate else decode(values.get("metrics")) or {}
+        if values.get("rule") == self._rule:
+            self.best = BestMetric(*decode(values["best"]))
+        else:
+            self.best = BestMetric()
+        if self._settings.evaluate:
+            self.metrics = {}
+        else:
+            self.metrics = decode(values.get("metrics")) or {}
         self._run = values.get("run", self._run)
         self._states = values.get("callbacks", [])
         callbacks.load_states(self._callbacks, self._states)

@@ -70,7 +70,9 @@ def train(settings: Settings, task: Task, world: World, *, hooks: RunHooks = NO_
         Preempted: a `SystemExit`; the run has saved to --checkpoint after SIGTERM or SIGUSR1.
     """
     identify_task(settings, partial(with_seeded_samples, task, settings.seed), world)
-    settings, task = prepare_run(replace(settings, export=None) if hooks.writes_export else settings, task, world)
+    if hooks.writes_export:
+        settings = replace(settings, export=None)
+    settings, task = prepare_run(settings, task, world)
     with logging_rank(world.rank):
         if settings.dry_run:
             if world.rank == 0:
@@ -82,10 +84,13 @@ def train(settings: Settings, task: Task, world: World, *, hooks: RunHooks = NO_
             raise UserError(f"{mode} with --launcher threads: workers there only train; give --launcher local")
         if settings.evaluate:
             evaluate(settings, task, world, hooks=hooks)
-        elif settings.measure:
+            return
+        if settings.measure:
             check_weights(settings, task)
             measure(settings, task, StaticCollectives(world))
-        elif (snapshots := snapshots_for(settings)) is None and world.identity.threads:
+            return
+        snapshots = snapshots_for(settings)
+        if snapshots is None and world.identity.threads:
             with _catching_signals(settings, world):
                 run_threads(settings, task, world, partial(train_rank, hooks=hooks))
         else:
@@ -96,7 +101,9 @@ def train(settings: Settings, task: Task, world: World, *, hooks: RunHooks = NO_
 
 
 def _catching_signals(settings: Settings, world: World) -> AbstractContextManager[None]:
-    return saving_on_signals(settings.grace_s, world.control) if settings.saves_state else nullcontext()
+    if not settings.saves_state:
+        return nullcontext()
+    return saving_on_signals(settings.grace_s, world.control)
 
 
 @contextmanager
@@ -128,7 +135,10 @@ def train_rank(
     """Plan the run, build the trainer, train and write the results, over `transport` or that of --backend."""
     world = collectives.world
     trainer, machine = open_worker(Trainer, settings, task, collectives, transport, hooks=hooks, snapshots=snapshots)
-    checkpoints, trace_failure, summary_failure, finished = trainer.checkpoints, "", "", False
+    checkpoints = trainer.checkpoints
+    trace_failure = ""
+    summary_failure = ""
+    finished = False
     with closing(trainer.monitor), ExitStack() as watched, _closing_if_preempted(trainer), checkpoints.open():
         if not collectives.joined_late:  # else it copies a live replica
             checkpoints.load()
@@ -175,7 +185,8 @@ def warn_if_slowdown_unused(slowdowns: Slowdowns, places: Sequence[Place], laste
 
 def write_trace(trainer: Worker) -> str:
     """Write this rank's recording into the --trace directory, if that is set; return why that failed, or ""."""
-    directory, control = trainer.settings.trace, trainer.world.control
+    directory = trainer.settings.trace
+    control = trainer.world.control
     if directory is None or trainer.was_already_complete:
         return ""
     try:
@@ -195,13 +206,15 @@ def write_summary(trainer: Trainer) -> str:
 
     The lowest live rank does this. If it is lost meanwhile, the next one takes over.
     """
-    collectives, out = trainer.collectives, trainer.settings.out
-    mine = {"report": trainer.report(steps=trainer.settings.trace_steps).to_values(), **trainer.log.curves()}
+    collectives = trainer.collectives
+    out = trainer.settings.out
+    local_results = {"report": trainer.report(steps=trainer.settings.trace_steps).to_values(), **trainer.log.curves()}
     trainer.log.close()
     trainer.transport.close()
-    written, failure = False, ""
+    written = False
+    failure = ""
     while not written:
-        gathered = collectives.gather_to_zero(mine)
+        gathered = collectives.gather_to_zero(local_results)
         if gathered is not None and trainer.was_already_complete:
             updates = trainer.step_schedule.made
             logger.info(
@@ -217,14 +230,16 @@ def write_summary(trainer: Trainer) -> str:
 
 
 def _write_gathered(gathered: Sequence[Mapping[str, Any]], out: str) -> None:
-    reports = [RankReport.from_values(each["report"]) for each in gathered]
-    last_stage = next((each for each in gathered if each["curve"]), gathered[-1])
+    reports = [RankReport.from_values(results["report"]) for results in gathered]
+    last_stage = next((results for results in gathered if results["curve"]), gathered[-1])
     write_reports(out, reports, **{name: last_stage[name] for name in ("curve", "validations", "reached")})
 
 
 def log_on_rank_zero(world: World) -> Callable[[str], None]:
     """Return a function that logs a line on rank 0 only: a warning, printed to stdout by default."""
-    return partial(logger.warning, extra=STDOUT) if world.rank == 0 else (lambda line: None)
+    if world.rank != 0:
+        return lambda line: None
+    return partial(logger.warning, extra=STDOUT)
 
 
 def deadline(settings: PlacementConfig) -> float:
@@ -252,7 +267,9 @@ def with_seeded_samples(task: Task, seed: int) -> Task:
     """
     train = _seeded_if_random(task.train, seed, TRAIN)
     val = None if task.val is None else _seeded_if_random(task.val, seed, VALIDATION)
-    return task if train is task.train and val is task.val else replace(task, train=train, val=val)
+    if train is task.train and val is task.val:
+        return task
+    return replace(task, train=train, val=val)
 
 
 def _seeded_if_random(data: Split, seed: int, split: int) -> Split:
