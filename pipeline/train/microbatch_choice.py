@@ -47,23 +47,37 @@ def with_microbatches(
     """
     if not settings.chooses_microbatches:
         return settings
-    kept = _kept_size(settings, stored, workers=max(memory.world.placement.depths))
-    count, reason = kept or memory.ask_leader(collectives, lambda: _choose(settings, memory))
-    schedule_of(settings.pipeline).check_microbatches(count, workers=max(memory.world.placement.depths))
-    logger.info(f"{count} micro-batch{'es' * (count > 1)} a batch, {reason}; --microbatches sets another number")
+    workers = max(memory.world.placement.depths)
+    kept = _kept_size(settings, stored, workers=workers)
+    if kept is None:
+        count, reason = memory.ask_leader(collectives, lambda: _choose(settings, memory))
+    else:
+        count, reason = kept
+    schedule_of(settings.pipeline).check_microbatches(count, workers=workers)
+    plural = "es" if count > 1 else ""
+    logger.info(f"{count} micro-batch{plural} a batch, {reason}; --microbatches sets another number")
     return replace(settings, microbatches=count)
 
 
 def with_stored_microbatches(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Settings:
     """Return the settings with the count of a checkpoint's `stored` ones, unless one is given."""
-    kept = _kept(settings, stored, workers=workers) if settings.chooses_microbatches else None
-    return settings if kept is None else replace(settings, microbatches=kept[0])
+    if not settings.chooses_microbatches:
+        return settings
+    kept = _kept(settings, stored, workers=workers)
+    if kept is None:
+        return settings
+    count, _ = kept
+    return replace(settings, microbatches=count)
 
 
 def _kept(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Choice | None:
-    count = stored_microbatches(stored) if stored and not settings.nominal_batch_sizes else None  # shares have changed
-    is_possible = count is not None and _fewest(settings, workers) <= count <= settings.smallest_batch_size
-    return (count, "as in the checkpoint") if count is not None and is_possible else None
+    """Return the checkpoint's count, if this run can use it."""
+    if not stored or settings.nominal_batch_sizes:  # with nominal sizes, the pipelines' shares have changed
+        return None
+    count = stored_microbatches(stored)
+    if count is not None and _fewest(settings, workers) <= count <= settings.smallest_batch_size:
+        return count, "as in the checkpoint"
+    return None
 
 
 def _kept_size(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Choice | None:
@@ -82,7 +96,8 @@ def _fewest(settings: Settings, workers: int) -> int:
 
 
 def _choose(settings: Settings, memory: MemoryModel) -> Choice:
-    task, model = memory.task, memory.task.model
+    task = memory.task
+    model = memory.task.model
     if task.needs_single_samples:
         return settings.smallest_batch_size, "since the samples differ in shape"
     if isinstance(model, CutModel) and model.recipe.example is not model.recipe.batches.example:
@@ -90,18 +105,19 @@ def _choose(settings: Settings, memory: MemoryModel) -> Choice:
     count, reason = _for_speed(
         settings, task, workers=max(memory.world.placement.depths), device=memory.world.device.type
     )
-    if not memory.is_ample(settings) and (needed := _for_memory(settings, memory, count)) > count:
-        count, reason = needed, "to fit in memory"
+    if not memory.is_ample(settings):
+        needed = _for_memory(settings, memory, count)
+        if needed > count:
+            count = needed
+            reason = "to fit in memory"
     return _of_profile(settings, count) or (count, reason)
 
 
 def _for_speed(settings: Settings, task: Task, *, workers: int, device: str) -> Choice:
     if workers == 1:
         return 1, "since one stage has no pipeline to fill"
-    batch, fewest = (
-        task.own_batch_size or settings.batch_size,
-        max(settings.num_microbatches, _fewest(settings, workers)),
-    )
+    batch = task.own_batch_size or settings.batch_size
+    fewest = max(settings.num_microbatches, _fewest(settings, workers))
     most = fewest if depends_on_batch(task) else MAX_PER_STAGE * workers
     most = min(most, _most(settings, task, most))
     strategy = strategy_of(settings)
@@ -115,9 +131,12 @@ def _for_speed(settings: Settings, task: Task, *, workers: int, device: str) -> 
 
 
 def _for_memory(settings: Settings, memory: MemoryModel, fewest: int) -> int:
-    """Return the count that leaves room; that of the scripts for a model that cannot be measured, if it is more."""
-    task, world = memory.task, memory.world
-    partitions = {each: static_partition(settings, task, world, each) for each in separate_pipelines(settings, world)}
+    """Return a count that fits in memory. If the model cannot be measured, return the scripts' default or `fewest`."""
+    task = memory.task
+    world = memory.world
+    partitions = {
+        pipeline: static_partition(settings, task, world, pipeline) for pipeline in separate_pipelines(settings, world)
+    }
     most = max(fewest, _most(settings, task, settings.smallest_batch_size))
     usual = max(fewest, min(most, settings.num_microbatches))
 
@@ -128,7 +147,9 @@ def _for_memory(settings: Settings, memory: MemoryModel, fewest: int) -> int:
     if most == fewest or not load(most):
         return usual
     count = fitting_count(task.own_batch_size or settings.batch_size, range(fewest, most + 1), load=load)
-    return usual if count > usual and depends_on_batch(task) and load(usual) <= MAX_LOAD else count
+    if count > usual and depends_on_batch(task) and load(usual) <= MAX_LOAD:
+        return usual  # it fits too, and smaller micro-batches may train worse
+    return count
 
 
 def _most(settings: Settings, task: Task, wanted: int) -> int:
@@ -158,20 +179,31 @@ def _rows_per_sample(model: LayeredModel) -> int:
     def rows(shape: Sequence[int], elements: int, *, is_floating: bool) -> int:
         if len(shape) > 3:
             return elements // PIXELS_PER_ROW
-        return elements // max(1, shape[-1]) if is_floating and shape else elements
+        if is_floating and shape:  # the last dimension holds the features
+            return elements // max(1, shape[-1])
+        return elements
 
-    inputs = (each for each in model.sample(1) if not is_host_data(each))
-    return max(1, *(rows(each.shape, each.numel(), is_floating=each.is_floating_point()) for each in inputs))
+    inputs = (tensor for tensor in model.sample(1) if not is_host_data(tensor))
+    return max(1, *(rows(tensor.shape, tensor.numel(), is_floating=tensor.is_floating_point()) for tensor in inputs))
 
 
 def _of_profile(settings: Settings, count: int) -> Choice | None:
     """Return the count for the micro-batch size that an existing --profile has, if `count` gives another size."""
-    path = Path(settings.profile or "")
-    profile = attempt(lambda: read_profile_file(path)) if settings.profile and path.exists() else None
+    if not settings.profile:
+        return None
+    path = Path(settings.profile)
+    if not path.exists():
+        return None
+    profile = attempt(lambda: read_profile_file(path))
     if profile is None or isinstance(profile, UserError):  # whoever needs it reports that
         return None
     size = profile.conditions.batch
-    for each in (count, settings.num_microbatches, settings.batch_size // size):
-        if 0 < each <= settings.smallest_batch_size and microbatch_size(replace(settings, microbatches=each)) == size:
-            return None if each == count else (each, f"as in {settings.profile}")
+    for candidate in (count, settings.num_microbatches, settings.batch_size // size):
+        if not 0 < candidate <= settings.smallest_batch_size:
+            continue
+        if microbatch_size(replace(settings, microbatches=candidate)) != size:
+            continue
+        if candidate == count:
+            return None
+        return candidate, f"as in {settings.profile}"
     return None

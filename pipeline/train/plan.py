@@ -5,6 +5,7 @@ settings, task ─► partition, ties ─► sampler ─► step schedule ─►
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -150,7 +151,11 @@ class Task:
     @property
     def validation_sets(self) -> Mapping[str, Split]:
         """Name -> validation set; a single one has the name ""."""
-        return self.evaluation.named or ({} if self.val is None else {"": self.val})
+        if self.evaluation.named:
+            return self.evaluation.named
+        if self.val is None:
+            return {}
+        return {"": self.val}
 
     @cached_property
     def least_samples(self) -> int:
@@ -252,7 +257,8 @@ def plan_run(
         DeadlockError: the programs would wait for each other for ever.
     """
     position = START_OF_DATA if resume is None else resume.position
-    unequal = unequal if len(set(unequal)) > 1 else ()
+    if len(set(unequal)) <= 1:
+        unequal = ()
     _check_batch_sizes(settings, task, pipelines=pipelines)
     if not settings.evaluate:
         check_stream(settings, task.train)
@@ -261,16 +267,16 @@ def plan_run(
     stages = settings.stage_placement(len(counts) // settings.num_stages_per_worker)
     with GENERATOR_LOCK:  # building blocks to inspect them draws random numbers
         ties = ties_of(task.model, counts, stages_per_worker=stages.stages_per_worker, v_shaped=stages.v_shaped)
-        unequal_ties = tuple(ties_of(task.model, each) for each in unequal)
+        unequal_ties = tuple(ties_of(task.model, partition) for partition in unequal)
         min_samples = min_microbatch_size(settings, task, position, pipelines=pipelines)
-    data = _first_sampler(settings, task, position, pipelines=pipelines, min_samples=min_samples)
+    sampler = _first_sampler(settings, task, position, pipelines=pipelines, min_samples=min_samples)
     schedule = schedule_of(settings.pipeline)
-    step_schedule = _step_schedule(settings, data, task, resume=resume, syncs_at_epoch_end=elastic)
-    settings, step_schedule = _with_length_in_steps(settings, step_schedule, endless=data.size == ENDLESS)
+    step_schedule = _step_schedule(settings, sampler, task, resume=resume, syncs_at_epoch_end=elastic)
+    settings, step_schedule = _with_length_in_steps(settings, step_schedule, endless=sampler.size == ENDLESS)
     if elastic and _runs_across_epochs(settings, step_schedule, schedule, stages=len(counts)):
         step_schedule = replace(step_schedule, syncs_at_epoch_end=False)
     check_data_partition(settings, task, elastic=elastic)
-    spec = _pipeline_spec(settings, counts, data, step_schedule, ties=ties, pipelines=pipelines, elastic=elastic)
+    spec = _pipeline_spec(settings, counts, sampler, step_schedule, ties=ties, pipelines=pipelines, elastic=elastic)
     spec = replace(spec, microbatches=settings.microbatches_of(pipeline), by_section=bool(unequal))
     _warn_of_barrier(schedule, spec)
     plan = RunPlan(
@@ -296,8 +302,10 @@ def _completed(
     """Return the settings with the defaults that follow from the synchroniser and the resumed run."""
     stored = {} if resume is None else resume.settings
     settings = with_sgd_defaults(settings, pipelines=pipelines, synchronised=elastic, stored=stored)
-    settings = with_stored_batching(_with_stored_norm_rule(settings, stored), stored)
-    if warning := staleness_warning(settings, settings, stages=stages):
+    settings = _with_stored_norm_rule(settings, stored)
+    settings = with_stored_batching(settings, stored)
+    warning = staleness_warning(settings, settings, stages=stages)
+    if warning:
         logger.warning(warning, extra=STDOUT)
     return settings
 
@@ -308,7 +316,7 @@ def _first_sampler(
     """Return the sampler of pipeline 0, whose batches number the steps, and warn of samples that are left out."""
     size = samples_read(settings, task.train.size, pipelines=pipelines)
     _warn_of_unread_samples(settings, size, task.train.size)
-    data = make_sampler(
+    sampler = make_sampler(
         settings,
         size,
         pipelines=settings.counted_pipelines(pipelines),
@@ -317,22 +325,24 @@ def _first_sampler(
         start_position=position,
         order=sampler_order(task.train),
     )
-    if data.left_out:
-        logger.warning(data.left_out, extra=STDOUT)
-    return data
+    if sampler.left_out:
+        logger.warning(sampler.left_out, extra=STDOUT)
+    return sampler
 
 
 def _with_stored_norm_rule(settings: Settings, stored: Mapping[str, Any]) -> Settings:
     """Keep the exact rule of a resumed run, unless --norm-rule is given."""
-    keeps = settings.norm_rule is None and stored.get("norm_rule") == "exact"
-    return replace(settings, norm_rule="exact") if keeps else settings
+    if settings.norm_rule is None and stored.get("norm_rule") == "exact":
+        return replace(settings, norm_rule="exact")
+    return settings
 
 
 def with_stored_batching(settings: Settings, stored: Mapping[str, Any]) -> Settings:
     """Keep a resumed run's rule for the last batch of an epoch, which decides the numbers of its steps."""
     if settings.attempt is not None and stored.get("attempt") is not None and settings.nominal_batch_sizes:
-        first = (stored_microbatches(stored) or 1) * len(settings.nominal_batch_sizes)  # a default follows the layout
-        settings = replace(settings, nominal_microbatches=stored["nominal_microbatches"] or first)
+        # The stored count is used because the default count changes with the layout.
+        stored_total = (stored_microbatches(stored) or 1) * len(settings.nominal_batch_sizes)
+        settings = replace(settings, nominal_microbatches=stored["nominal_microbatches"] or stored_total)
     return replace(settings, every_sample=stored.get("every_sample", settings.every_sample))
 
 
@@ -342,15 +352,15 @@ def _with_length_in_steps(
     """Give the run as many epochs as --max-steps needs, if that is its length. An `endless` stream has no other."""
     if settings.max_steps is None or not (settings.steps_set_length or (endless and settings.task == FIT)):
         return settings, schedule
-    if (
-        warmup := settings.warmup_updates(schedule.updates_per_epoch)
-    ) > settings.max_steps and not settings.warmup_ratio:
+    warmup = settings.warmup_updates(schedule.updates_per_epoch)
+    if warmup > settings.max_steps and not settings.warmup_ratio:
         logger.warning(
             f"the run ends after {settings.max_steps} of the warm-up's {warmup} steps, so it never reaches its "
             "learning rate; give a smaller --warmup-steps",
             extra=STDOUT,
         )
-    epochs = max(1, -(-(settings.max_steps - schedule.shift) // schedule.updates_per_epoch))
+    updates = settings.max_steps - schedule.shift
+    epochs = max(1, math.ceil(updates / schedule.updates_per_epoch))
     return replace(settings, epochs=epochs, steps_set_length=True), replace(schedule, epochs=epochs)
 
 
@@ -417,7 +427,8 @@ def _checked(plan: RunPlan) -> RunPlan:
     """Return the plan, unless its programs can deadlock."""
     batches = plan.step_schedule.total_batches - plan.step_schedule.start
     if plan.unequal and plan.spec.replicas > 1 and not plan.settings.evaluate:
-        validate_sections(plan.schedule, list(map(plan.spec_of, range(plan.pipelines))), plan.sections(), batches)
+        specs = [plan.spec_of(pipeline) for pipeline in range(plan.pipelines)]
+        validate_sections(plan.schedule, specs, plan.sections(), batches)
     else:
         validate(plan.schedule, plan.spec, batches * plan.microbatches)
     return plan
@@ -432,9 +443,13 @@ def with_launch_order(plan: RunPlan, ordered: bool) -> RunPlan:
 
 def check_data_partition(settings: Settings, task: Task, *, elastic: bool) -> None:
     """Raise `UserError` if each pipeline has its own data, but the synchroniser lets fast ones take over batches."""
-    partitioned = "" if settings.partition_data == "random" else f"--partition-data {settings.partition_data}"
-    partitioned = partitioned if task.order is None else f"--dataset {settings.dataset}"
-    if partitioned and elastic and not make_synchroniser(settings).equal_batches:
+    if task.order is not None:
+        partitioned = f"--dataset {settings.dataset}"
+    elif settings.partition_data != "random":
+        partitioned = f"--partition-data {settings.partition_data}"
+    else:
+        return
+    if elastic and not make_synchroniser(settings).equal_batches:
         raise UserError(
             f"{partitioned} with --sync {settings.synchroniser}: fast pipelines would train on the data of others; "
             "choose a synchroniser in which all train equally many batches, such as d_psgd"
@@ -462,7 +477,9 @@ def _step_schedule(
     """Return the schedule of the run's validations and checkpoints."""
     if settings.lr_schedule == "plateau" and task.val is None:
         raise UserError("--lr-schedule plateau follows the validation loss, and these data have none; choose step")
-    for name in settings.validation_options if task.val is None or not settings.validate_every else ():
+    validates = task.val is not None and settings.validate_every
+    if not validates and settings.validation_options:
+        name = settings.validation_options[0]
         raise UserError(f"{option(name)} needs validations, and this run makes none; give validation data (val=)")
     may_pause = schedule_of(settings.pipeline).flushes and not syncs_at_epoch_end  # then that changes no result
     return StepSchedule(
@@ -522,8 +539,10 @@ def min_microbatch_size(settings: ScheduleConfig, task: Task, position: DataPosi
         return task.least_samples
     if position.samples:  # the rest of that epoch is batched again, and may end in a smaller batch
         return task.least_samples
-    plans = [make_sampler(settings, task.train.size, pipelines=n, pipeline=0) for n in (pipelines, 1)]
-    return 1 if min(plan.shortest for plan in plans) > 1 else task.least_samples
+    samplers = [make_sampler(settings, task.train.size, pipelines=count, pipeline=0) for count in (pipelines, 1)]
+    if min(sampler.shortest for sampler in samplers) > 1:
+        return 1
+    return task.least_samples
 
 
 def samples_read(settings: Settings, size: int, *, pipelines: int) -> int:
@@ -542,12 +561,13 @@ def partitioned_order(settings: Settings, train: Split, *, pipelines: int, team:
         return sequential_order if is_stream(train) else sampler_order(train)
     if settings.partition_data == "fixed":  # which does not look at the labels
         labels = torch.zeros(train.size, dtype=torch.int64)
-    elif (first := train.targets[0][0]).numel() != 1:
-        raise UserError(
-            f"--partition-data {settings.partition_data} needs one class number per sample, but a label has the shape "
-            f"{tuple(first.shape)}; give --partition-data fixed or random"
-        )
     else:
+        first_label = train.targets[0][0]
+        if first_label.numel() != 1:
+            raise UserError(
+                f"--partition-data {settings.partition_data} needs one class number per sample, but a label has the "
+                f"shape {tuple(first_label.shape)}; give --partition-data fixed or random"
+            )
         labels = torch.tensor([int(train.targets[index][0]) for index in range(train.size)])
     partitions = shares(labels, pipelines // team, how=settings.partition_data, seed=settings.seed)
     return InterleavedOrder(partitions, batch_size=settings.batch_size * team)
@@ -589,10 +609,13 @@ def make_sampler(
 
 def _nominal_tail(settings: ScheduleConfig, *, pipelines: int) -> Tail | None:
     """Return the rule for the last batch that holds before the global batch is divided anew; None if it never is."""
-    sizes, microbatches = settings.nominal_batch_sizes, settings.nominal_microbatches
+    sizes = settings.nominal_batch_sizes
+    microbatches = settings.nominal_microbatches
     if not sizes or not microbatches:
         return None
     if not settings.batch_sizes and pipelines < len(sizes):  # dispatched batches, each of one pipeline
         return Tail(microbatches // len(sizes), 1)
     is_dispatched = isinstance(settings, ReplicaConfig) and settings.elastic
-    return Tail(microbatches, 1 if is_dispatched or len(set(sizes)) > 1 else len(sizes))
+    if is_dispatched or len(set(sizes)) > 1:
+        return Tail(microbatches, 1)
+    return Tail(microbatches, len(sizes))

@@ -11,6 +11,7 @@ A single pipeline has nobody to average with, and under any synchroniser trains 
 
 from __future__ import annotations
 
+import math
 import os
 from dataclasses import replace
 from typing import Any
@@ -44,8 +45,8 @@ def with_attempt(settings: Settings, attempt: Attempt, *, depths: tuple[int, ...
     _check_options(settings)
     if attempt.first_pipelines is None:
         return replace(settings, attempt=attempt.number)
-    lengths = {len(each) for each in (attempt.partitions, attempt.microbatches) if each}
-    if (attempt.depths or depths) != depths or lengths - {len(depths)}:
+    pipeline_counts = {len(per_pipeline) for per_pipeline in (attempt.partitions, attempt.microbatches) if per_pipeline}
+    if (attempt.depths or depths) != depths or pipeline_counts - {len(depths)}:
         raise UserError(f"--replan: the attempt's layout does not fit the pipelines that started, of {depths} stages")
     changes = _batches(settings, attempt, _first_batch_sizes(settings, attempt), pipelines=len(depths))
     if settings.emulate is not None and attempt.partitions:  # the model stays as it is, whatever the depth
@@ -74,26 +75,33 @@ def _first_batch_sizes(settings: Settings, attempt: Attempt) -> tuple[int, ...]:
 
 def _batches(settings: Settings, attempt: Attempt, first: tuple[int, ...], *, pipelines: int) -> dict[str, Any]:
     """Return the fields that divide the `first` attempt's batches among the pipelines and into micro-batches."""
-    total, parts = sum(first), settings.nominal_microbatches or settings.num_microbatches * len(first)
+    global_batch = sum(first)
+    nominal_microbatches = settings.nominal_microbatches or settings.num_microbatches * len(first)
     shares = attempt.microbatches or (1,) * pipelines
     if settings.synchroniser not in ASYNCHRONOUS:
-        sizes = proportional_shares(total, shares)
+        sizes = proportional_shares(global_batch, shares)
     elif pipelines == 1:
-        sizes, shares = (total,), (shares[0] * len(first),)
+        sizes = (global_batch,)
+        shares = (shares[0] * len(first),)
     else:
-        sizes, shares = (max(first),) * pipelines, (max(shares),) * pipelines
+        sizes = (max(first),) * pipelines
+        shares = (max(shares),) * pipelines
     if not min(sizes):
         raise UserError(
-            f"--replan: a global batch of {total} leaves one of {pipelines} pipelines without a sample; "
+            f"--replan: a global batch of {global_batch} leaves one of {pipelines} pipelines without a sample; "
             "give a larger --batch-size"
         )
     if not attempt.microbatches:  # none is larger than in the first attempt
-        shares = tuple(-(-size * parts // total) for size in sizes)
+        shares = tuple(math.ceil(size * nominal_microbatches / global_batch) for size in sizes)
     counts = tuple(map(min, shares, sizes))
     splits = (attempt.schedule or settings.pipeline) in SPLITTING or settings.num_microbatches > 1
-    microbatches: int | tuple[int, ...] | None = counts if len(set(counts)) > 1 else counts[0]
+    microbatches: int | tuple[int, ...] | None
     if not splits or (settings.chooses_microbatches and not attempt.microbatches):
         microbatches = None
+    elif len(set(counts)) > 1:
+        microbatches = counts
+    else:
+        microbatches = counts[0]
     is_kept = set(sizes) == set(first) == {max(first)} and not isinstance(microbatches, tuple)
     return {
         "batch_size": max(sizes),
@@ -101,7 +109,7 @@ def _batches(settings: Settings, attempt: Attempt, first: tuple[int, ...], *, pi
         "microbatches": microbatches,
         "microbatch_counts": None,
         "nominal_batch_sizes": first,
-        "nominal_microbatches": parts,
+        "nominal_microbatches": nominal_microbatches,
     }
 
 
