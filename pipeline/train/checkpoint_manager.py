@@ -75,18 +75,18 @@ def broadcast_resume_state(
     if settings.resume_directory is None:
         return None
     collectives.connect()
-    found: Any = None
+    resume_values: Any = None
     if collectives.is_leader and not collectives.joined_late:
-        found = attempt(lambda: _find(settings, task, collectives.world.num_pipelines, fingerprint))
-    found = collectives.broadcast_from_zero(found)
-    if found is None:
+        resume_values = attempt(lambda: _find(settings, task, collectives.world.num_pipelines, fingerprint))
+    resume_values = collectives.broadcast_from_zero(resume_values)
+    if resume_values is None:
         return None
-    resume = ResumeState.from_values(found)
+    resume = ResumeState.from_values(resume_values)
     if settings.resume and local_snapshot(settings.resume):
         return replace(resume, folder=settings.resume, damaged=())  # each host has its own
     if settings.attempt is None or collectives.is_leader:
         return resume
-    return _at_own_paths(resume, settings, is_own=found["is_own"])
+    return _at_own_paths(resume, settings, is_own=resume_values["is_own"])
 
 
 def _at_own_paths(resume: ResumeState, settings: Settings, *, is_own: bool) -> ResumeState:
@@ -95,10 +95,11 @@ def _at_own_paths(resume: ResumeState, settings: Settings, *, is_own: bool) -> R
 
     if not (is_own and settings.checkpoint):
         return replace(resume, folder=str(dcp.latest(settings.resume_directory or "")), damaged=())
-    own, theirs = Path(settings.checkpoint), Path(resume.folder)
-    inside = [Path(each).relative_to(theirs.parent) for each in resume.damaged]
-    damaged = tuple(str(own / each) for each in inside if ".." not in each.parts)
-    return replace(resume, folder=str(own / theirs.name), damaged=damaged)
+    local_directory = Path(settings.checkpoint)
+    leader_folder = Path(resume.folder)
+    relative_paths = [Path(path).relative_to(leader_folder.parent) for path in resume.damaged]
+    damaged = tuple(str(local_directory / path) for path in relative_paths if ".." not in path.parts)
+    return replace(resume, folder=str(local_directory / leader_folder.name), damaged=damaged)
 
 
 def _find(
@@ -163,10 +164,18 @@ class CheckpointManager:
         data_position: Callable[[int], DataPosition],
         divergence: DivergenceCheck,
     ) -> None:
-        self._plan, self._task, self._collectives = plan, task, collectives
-        self._settings, self._world = plan.settings, collectives.world
-        self._stage, self._states, self._replicas, self._log = stage, states, replicas, log
-        self._guard, self._data_position, self._divergence = guard, data_position, divergence
+        self._plan = plan
+        self._task = task
+        self._collectives = collectives
+        self._settings = plan.settings
+        self._world = collectives.world
+        self._stage = stage
+        self._states = states
+        self._replicas = replicas
+        self._log = log
+        self._guard = guard
+        self._data_position = data_position
+        self._divergence = divergence
         self._invariants = resume_invariants(plan.settings)  # read now: the files that it needs may go away
         self._config = transformers_config(task.model, plan.settings)  # likewise
         self._store = CheckpointStore(plan.settings, collectives, plan.resume)
@@ -201,7 +210,8 @@ class CheckpointManager:
         if self._plan.resume is not None:
             self._resume(self._plan.resume)
         elif self._settings.init is not None:
-            model, live = self._task.model, self._stage.model_state() | self._stage.borrowed_state()
+            model = self._task.model
+            live = self._stage.model_state() | self._stage.borrowed_state()
             source = open_source(self._settings.init, model.config)
             partial = self._settings.init_partial
             line = load_initial_weights(
@@ -219,7 +229,8 @@ class CheckpointManager:
     def _resume(self, resume: ResumeState) -> None:
         from pipeline.checkpointing import dcp
 
-        values, shapes = migrate_checkpoint_values(dcp.read_values(resume.folder)), dcp.read_shapes(resume.folder)
+        values = migrate_checkpoint_values(dcp.read_values(resume.folder))
+        shapes = dcp.read_shapes(resume.folder)
         shapes = {name: shape for name, shape in shapes.items() if not name.startswith(MODEL_FILES)}
         unaveraged = {name: shapes.pop(name) for name in list(shapes) if name.startswith(UNAVERAGED)}
         self.unvalidated = values.get("unvalidated", False)
@@ -242,17 +253,19 @@ class CheckpointManager:
         origin = "a snapshot" if local_snapshot(resume.folder) else resume.folder
         self._log.info(f"resumed from {origin} after {resume.updates} updates, {report}")
         threads = torch.get_num_threads()
-        if self._world.device.type == "cpu" and (before := values.get("threads", threads)) != threads:
+        stored_threads = values.get("threads", threads)
+        if self._world.device.type == "cpu" and stored_threads != threads:
             self._log.warning(
-                f"the checkpoint was written with {before} thread(s) a process, this run has {threads}: they agree up "
-                f"to rounding, not bit for bit; set OMP_NUM_THREADS={before} for that"
+                f"the checkpoint was written with {stored_threads} thread(s) a process, this run has {threads}: they "
+                f"agree up to rounding, not bit for bit; set OMP_NUM_THREADS={stored_threads} for that"
             )
 
     def load_weights(self, folder: str) -> None:
         """Replace the stage's weights by those of a checkpoint of this run; needs no other rank."""
         from pipeline.checkpointing import dcp
 
-        weights, shapes = States([WeightsState(self._stage)]), dcp.read_shapes(folder)
+        weights = States([WeightsState(self._stage)])
+        shapes = dcp.read_shapes(folder)
         with self._guard:
             targets = weights.load_targets(shapes, dcp.read_dtypes(folder))
             dcp.load(folder, targets)
@@ -277,27 +290,29 @@ class CheckpointManager:
         Raises:
             UserError: it exists, but cannot be read.
         """
-        kinds, states = self._replicas.per_replica_kinds, self._states
-        found = None
+        kinds = self._replicas.per_replica_kinds
+        states = self._states
+        folder = None
         if kinds and self._resumed_from is not None:
-            found = find_replica_checkpoint(self._resumed_from, self._world.pipeline)
-        if kinds and found is None and self._settings.attempt is not None and self._plan.resume is not None:
+            folder = find_replica_checkpoint(self._resumed_from, self._world.pipeline)
+        if kinds and folder is None and self._settings.attempt is not None and self._plan.resume is not None:
             earlier = find_replica_checkpoints(Path(self._plan.resume.folder))
             kinds = tuple(kind for kind in kinds if kind == "optim")
-            found = earlier[self._world.pipeline % len(earlier)] if earlier and kinds else None
-        if found is None:
+            if earlier and kinds:  # inherit the optimiser's state of an earlier replica
+                folder = earlier[self._world.pipeline % len(earlier)]
+        if folder is None:
             return False
         from pipeline.checkpointing import dcp
 
-        shapes = dcp.read_shapes(found)
-        own = {name: size for name, size in shapes.items() if kind_of(name).startswith(kinds)}
-        targets = states.load_targets(own, dcp.read_dtypes(found))
+        shapes = dcp.read_shapes(folder)
+        replica_shapes = {name: size for name, size in shapes.items() if kind_of(name).startswith(kinds)}
+        targets = states.load_targets(replica_shapes, dcp.read_dtypes(folder))
         loaded = {name: torch.empty_like(target) for name, target in targets.items() if name in shapes}
-        dcp.load(found, loaded)
+        dcp.load(folder, loaded)
         with self._guard:
-            others = {name: each for name, each in states.tensors().items() if not _is_left_out(name, loaded)}
+            others = {name: tensor for name, tensor in states.tensors().items() if not _is_left_out(name, loaded)}
             tensors = {**self._stage.snapshot(others), **loaded}
-            states.copy_from(tensors, dcp.read_values(found).get("states", {}))
+            states.copy_from(tensors, dcp.read_values(folder).get("states", {}))
         return True
 
     # --- saving
@@ -338,7 +353,9 @@ class CheckpointManager:
 
     def save_collected(self, batches: int, directory: Path) -> Path | None:
         """Write a checkpoint on the main rank's host, and return it there. `raise_if_failed` raises a failure."""
-        snapshots, log_state, self.unvalidated = self.snapshots, self._log.gather_state(), False
+        snapshots = self.snapshots
+        log_state = self._log.gather_state()
+        self.unvalidated = False
         assert snapshots is not None
         self._run_on_writer(batches, lambda: snapshots.send(self._contents(batches, log_state)), last=True)
         saved = attempt(lambda: snapshots.collect(directory, keep=self._settings.keep))
@@ -349,7 +366,9 @@ class CheckpointManager:
 
     def _deferring_failure(self, batches: int) -> AbstractContextManager[None]:
         """At the end of the run, leave a failed write to `rescue` and `raise_if_failed`, which save the weights."""
-        return suppress(UserError) if batches >= self._plan.step_schedule.total_batches else nullcontext()
+        if batches >= self._plan.step_schedule.total_batches:
+            return suppress(UserError)
+        return nullcontext()
 
     def poll(self) -> None:
         """Report a background write that has finished; this rank alone calls it, and it does not block.
@@ -366,7 +385,9 @@ class CheckpointManager:
 
     def save_emergency(self) -> None:
         """Write a checkpoint of one pipeline's progress when the job cannot continue; called by all its stages."""
-        batches = None if self._settings.checkpoint is None else self._replicas.emergency_checkpoint_step()
+        if self._settings.checkpoint is None:
+            return
+        batches = self._replicas.emergency_checkpoint_step()
         if batches is not None:
             self._announce(self._store.collect(wait=True))
             self.unvalidated = False
@@ -374,9 +395,10 @@ class CheckpointManager:
 
     def call_epoch_hook(self, batches: int) -> None:
         """Pass the weights to `Task.on_epoch_end` on the writer pipeline, at the end of an epoch."""
-        keep, epochs = self._task.on_epoch_end, batches // self._plan.step_schedule.batches_per_epoch
-        if keep is not None:
-            self._run_on_writer(batches, lambda: keep(epochs, self._stage.model_state()))
+        on_epoch_end = self._task.on_epoch_end
+        epochs = batches // self._plan.step_schedule.batches_per_epoch
+        if on_epoch_end is not None:
+            self._run_on_writer(batches, lambda: on_epoch_end(epochs, self._stage.model_state()))
 
     def _run_on_writer(self, batches: int, write: Callable[[], None], *, last: bool = False) -> None:
         self._replicas.run_on_writer(write, last=last or batches >= self._plan.step_schedule.total_batches)
@@ -389,7 +411,7 @@ class CheckpointManager:
             self._store.save_replica(
                 self._plan.step_schedule.updates_after(batches),
                 tensors={
-                    name: each for name, each in self._states.tensors().items() if kind_of(name).startswith(kinds)
+                    name: tensor for name, tensor in self._states.tensors().items() if kind_of(name).startswith(kinds)
                 },
                 values={"states": self._states.values()},
                 group=self._world.pipeline_group(),
@@ -405,11 +427,15 @@ class CheckpointManager:
                 self._store.failure = ""  # another pipeline has written a newer checkpoint, or reports its own failure
 
     def _contents(self, batches: int, log_state: dict[str, Any] | None) -> Contents:
-        updates, world = self._plan.step_schedule.updates_after(batches), self._world
-        position, model, order = self._data_position(batches), self._task.model, sampler_order(self._task.train)
-        values = {
-            "position": position._asdict(),
-            **({"order": order.stored(position.epoch)} if order is not None and position.samples else {}),
+        updates = self._plan.step_schedule.updates_after(batches)
+        world = self._world
+        position = self._data_position(batches)
+        model = self._task.model
+        order = sampler_order(self._task.train)
+        values: dict[str, Any] = {"position": position._asdict()}
+        if order is not None and position.samples:
+            values["order"] = order.stored(position.epoch)
+        values |= {
             "ties": {name: owner_of(model, name) for name in model.ties},
             "config": self._config,
             "updates": updates,
@@ -422,11 +448,14 @@ class CheckpointManager:
             "stream": stream_bookmark(self._task.train, position),
             "threads": torch.get_num_threads(),
             "partition": list(self._plan.counts),
-            **({"partitions": list(map(list, self._plan.unequal))} if self._plan.unequal else {}),
-            "pipelines": world.num_pipelines,
-            **({"unvalidated": True} if self.unvalidated else {}),
-            "journal": self._collectives.from_last_stage(log_state),
         }
+        if self._plan.unequal:
+            values["partitions"] = [list(counts) for counts in self._plan.unequal]
+        values["pipelines"] = world.num_pipelines
+        if self.unvalidated:
+            values["unvalidated"] = True
+        values["journal"] = self._collectives.from_last_stage(log_state)
+
         unaveraged = self._replicas.unaveraged if isinstance(self._replicas, StaticReplicas) else {}
         tensors = self._states.tensors() | {UNAVERAGED + name: rows for name, rows in unaveraged.items()}
         if self._task.model_files is not None and world.stage == 0:
@@ -460,7 +489,8 @@ class CheckpointManager:
 
     def _weights(self, batches: int) -> Contents:
         values = {"settings": self._settings.to_values(), "ties": dict(self._task.model.ties)}
-        step, finite = self._plan.step_schedule.updates_after(batches), self._divergence.must_be_finite()
+        step = self._plan.step_schedule.updates_after(batches)
+        finite = self._divergence.must_be_finite()
         return Contents(step, self._stage.model_state(), values, self._replicas.check_may_write, finite)
 
     def _export(self, batches: int, path: str) -> None:
@@ -486,11 +516,13 @@ class CheckpointManager:
             self._convert(saved, path)
 
     def _export_collected(self, snapshots: Snapshots, batches: int, path: str | None) -> None:
-        """Do the same without a shared disk, on the main rank among those whose command has --export."""
-        if not self._collectives.sum_over_all({"export": float(path is not None)})["export"]:
+        """Export without a shared disk, on the main rank among those whose command has --export."""
+        votes = self._collectives.sum_over_all({"export": float(path is not None)})
+        if not votes["export"]:
             return
         self._run_on_writer(batches, lambda: snapshots.send(self._weights(batches)), last=True)
-        saved = attempt(lambda: snapshots.collect(None if path is None else Path(path + ".parts"), keep=1))
+        parts_directory = None if path is None else Path(path + ".parts")
+        saved = attempt(lambda: snapshots.collect(parts_directory, keep=1))
         if isinstance(saved, UserError):
             self._export_failure = f"--export: {saved}"
         elif saved is not None and path is not None:
@@ -513,7 +545,8 @@ class CheckpointManager:
 
     def rescue(self) -> None:
         """Write the weights to a temporary directory if the last checkpoint or the export has failed."""
-        world, failed = self._world, self._store.failure or self._export_failure
+        world = self._world
+        failed = self._store.failure or self._export_failure
         if failed and not self._rescue_note and world.pipeline == self._replicas.writer_pipeline:
             self._rescue_note = rescue_weights(
                 self._stage.model_state(),

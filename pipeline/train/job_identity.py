@@ -110,7 +110,7 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
 def identify_trainer(
     settings_of: Callable[[], Settings], trainer: Any, world: World, describe: Callable[[Conditions], Computation]
 ) -> Callable[[], None]:
-    """Begin to do the same for a transformers Trainer, in its constructor.
+    """Begin to publish or compare the identity of a transformers Trainer, in its constructor.
 
     Returns:
         The rest, to call before it trains or evaluates: only then has a subclass set all that its loss needs.
@@ -212,9 +212,11 @@ def _identify(identity: Identity, world: World, measure: Measure) -> None:
         return
     request = _probe_request()
     problem = difference(_job_identity(), json.loads(text))
-    if request["workers"]:  # else this host is a member already
-        problem = problem or _why_in_clear(identity["options"])
-    devices = [] if problem else measure(workers=request["workers"], gpus=request["gpus"])
+    if request["workers"] and not problem:  # without workers, this host is a member already
+        problem = _why_in_clear(identity["options"])
+    devices: list[list[float]] = []
+    if not problem:
+        devices = measure(workers=request["workers"], gpus=request["gpus"])
     Path(os.environ[PROBE]).write_text(json.dumps({"problem": problem, "devices": devices}))
     raise SystemExit(0)
 
@@ -234,24 +236,30 @@ def difference(job: Identity, own: Identity) -> str | None:
         if ours != theirs:
             return f"the model differs: it has {ours} where the job has {theirs}; give the same model"
     for name in {**job["data"], **own["data"]}:
-        (size, theirs), (own_size, ours) = (each["data"].get(name, (0, [])) for each in (job, own))
+        size, theirs = job["data"].get(name, (0, []))
+        own_size, ours = own["data"].get(name, (0, []))
         if own_size != size:
             return f"the data differ: it has {own_size} {name} samples, the job has {size}; give the same data"
         if not same_samples(theirs, ours):
             return f"the data differ: its {name} samples are not the job's; give the same data, in the same order"
     for name in {**job["options"], **own["options"]}:
-        if (ours := own["options"].get(name)) != (theirs := job["options"].get(name)):
+        ours = own["options"].get(name)
+        theirs = job["options"].get(name)
+        if ours != theirs:
             return f"the options differ: {name} is {ours} in its command, and {theirs} in the job; give the same"
     return computation_difference(job.get("computation"), own.get("computation"))
 
 
 def _options(settings: Settings, pipelines: int) -> dict[str, Any]:
     """Return the options that all hosts must share; of a plug-in or a file only the name counts."""
-    values, ignored = settings.to_values(), f"{_OF_LAYOUT} {_OF_SYNC} {_OF_HOST}".split()
+    values = settings.to_values()
+    ignored = f"{_OF_LAYOUT} {_OF_SYNC} {_OF_HOST}".split()
     sizes = settings.nominal_batch_sizes or settings.batch_sizes or (settings.batch_size,) * pipelines
-    found = {"--sync": settings.synchroniser, "--bert-config": resume_invariants(settings)["bert_config"]}
-    found["--batch-size"] = f"{sum(sizes) / len(sizes):.10g}"
-    for flag in (flag for flag in FLAGS if flag.field not in ignored):
+    options = {"--sync": settings.synchroniser, "--bert-config": resume_invariants(settings)["bert_config"]}
+    options["--batch-size"] = f"{sum(sizes) / len(sizes):.10g}"
+    for flag in FLAGS:
+        if flag.field in ignored:
+            continue
         value = values[flag.field]
         if flag.field in _GIVEN_OR_NOT:
             value = "not given" if value is None else "given"
@@ -261,12 +269,12 @@ def _options(settings: Settings, pipelines: int) -> dict[str, Any]:
             value = "built in"
         elif isinstance(value, str) and flag.file and is_path(value):
             value = "a file"
-        found[option(flag.field)] = value
+        options[option(flag.field)] = value
     switches = {"--require-encryption": settings.requires_encryption, "--no-encryption": not settings.encrypts}
     switches[TUNNEL_VARIABLE] = bool(os.environ.get(TUNNEL_VARIABLE))
-    return (
-        found | {name: "given" if on else "not given" for name, on in switches.items()} | {"elastic": settings.elastic}
-    )
+    for name, is_given in switches.items():
+        options[name] = "given" if is_given else "not given"
+    return options | {"elastic": settings.elastic}
 
 
 def _training_arguments(args: Any) -> dict[str, str]:
@@ -284,37 +292,44 @@ def _optimizer_options(optimizer: torch.optim.Optimizer | None, scheduler: Any) 
     """Return the class of a user's optimiser, the numbers of each of its groups, and their schedule."""
     if optimizer is None:
         return {}
-    found: dict[str, Any] = {"the optimiser": type(optimizer).__name__}
+    options: dict[str, Any] = {"the optimiser": type(optimizer).__name__}
     for number, group in enumerate(optimizer.param_groups):
         for name in sorted(group.keys() - {*MEMBER_LISTS, *_KERNELS}):
             values = group[name] if isinstance(group[name], list | tuple) else [group[name]]
-            values = [each.item() if isinstance(each, Tensor) and each.numel() == 1 else each for each in values]
-            if all(isinstance(each, int | float) for each in values):
-                found[f"{name} of the optimiser's group {number}"] = ", ".join(f"{each:.9g}" for each in values)
-    return found | {"the scheduler": None if scheduler is None else describe_schedule(scheduler)}
+            values = [value.item() if isinstance(value, Tensor) and value.numel() == 1 else value for value in values]
+            if all(isinstance(value, int | float) for value in values):
+                options[f"{name} of the optimiser's group {number}"] = ", ".join(f"{value:.9g}" for value in values)
+    options["the scheduler"] = None if scheduler is None else describe_schedule(scheduler)
+    return options
 
 
 def _model(blocks: Iterable[tuple[str, nn.Module]]) -> list[str]:
     """Return a line for each parameter, and one with a digest of the layers' classes and settings."""
-    lines, digest = [], hashlib.sha256()
+    lines = []
+    digest = hashlib.sha256()
     for prefix, block in blocks:
-        for name, each in block.named_parameters():
-            lines.append(f"{prefix}{name} {list(each.shape)} {each.dtype}{'' if each.requires_grad else ' (frozen)'}")
+        for name, parameter in block.named_parameters():
+            frozen = "" if parameter.requires_grad else " (frozen)"
+            lines.append(f"{prefix}{name} {list(parameter.shape)} {parameter.dtype}{frozen}")
         for name, module in block.named_modules():
-            digest.update(
-                re.sub(r"0x\w+|\S*/\S*", "", f"{name} {type(module).__name__} {module.extra_repr()}").encode()
-            )
+            description = f"{name} {type(module).__name__} {module.extra_repr()}"
+            # Memory addresses and paths differ between hosts.
+            description = re.sub(r"0x\w+|\S*/\S*", "", description)
+            digest.update(description.encode())
     return [*lines, f"layers with the digest {digest.hexdigest()[:12]}"]
 
 
 def _init(settings: Settings, task: Task) -> list[str]:
     """Return a line with a checksum of the smallest matrices of --init; snapshots only refer to its frozen weights."""
-    if isinstance(task.model, CutModel) and (stored := task.model.recipe.stored):
-        sizes = {name: each.shape for name, each in task.model.recipe.template.named_parameters() if name in stored}
+    if isinstance(task.model, CutModel) and task.model.recipe.stored:
+        stored = task.model.recipe.stored
+        parameters = task.model.recipe.template.named_parameters()
+        sizes = {name: parameter.shape for name, parameter in parameters if name in stored}
         read: Callable[[str], Tensor] = lambda name: stored[name].value()  # noqa: E731
     elif settings.init is not None and checkpoint_at(settings.init) is None:
         source = open_files(settings.init)
-        sizes, read = dict(source.shapes), source.read
+        sizes = dict(source.shapes)
+        read = source.read
     else:
         return []
     names = sorted(sizes, key=lambda name: (len(sizes[name]) < 2, sizes[name].numel(), name))[:_COMPARED_WEIGHTS]
@@ -338,9 +353,9 @@ def _tensors_in(sample: Any) -> Iterator[Tensor]:
     if isinstance(sample, Mapping):
         for key in sorted(sample, key=str):
             yield from _tensors_in(sample[key])
-    elif isinstance(sample, list | tuple) and not all(isinstance(each, int | float) for each in sample):
-        for each in sample:
-            yield from _tensors_in(each)
+    elif isinstance(sample, list | tuple) and not all(isinstance(item, int | float) for item in sample):
+        for item in sample:
+            yield from _tensors_in(item)
     elif isinstance(sample, str):
         if " " in sample and not os.path.exists(sample):
             yield torch.tensor(list(sample.encode(errors="replace")))

@@ -22,23 +22,26 @@ VALUE_BYTES = {"none": 4, "fp16": 2, "bf16": 2, "int8": 1.016}  # by compressor;
 def strategy_of(settings: Settings) -> Strategy:
     """Return the schedule and the synchroniser of a run."""
     name = settings.synchroniser
-    known = SYNCHRONISERS.get(name)
+    registered = SYNCHRONISERS.get(name)
     strategy = Strategy(
         settings.pipeline,
         settings.num_microbatches,
         name,
         shared=name not in ASYNCHRONOUS,
-        local_steps=resolve_local_steps(name, settings.local_steps) if known is not None and known.local else 1,
-        compressed=settings.compressor is not None or (known is not None and known.compresses),
+        local_steps=resolve_local_steps(name, settings.local_steps)
+        if registered is not None and registered.local
+        else 1,
+        compressed=settings.compressor is not None or (registered is not None and registered.compresses),
         stages_per_worker=settings.num_stages_per_worker,
         overlap=int(settings.overlap_sync or name in OVERLAPPING),
         allows_shares=name in WEIGHTED and settings.team == 1 and settings.partition_data == "random",
         allows_unequal=name in SECTIONED and settings.team == 1,
     )
-    if known is None or not known.streams:
+    if registered is None or not registered.streams:
         return strategy
     streamed = _streamed_share(settings) if settings.streams else 0.0
-    overlap, fragments = settings.overlap_steps or 0, settings.fragments or 1
+    overlap = settings.overlap_steps or 0
+    fragments = settings.fragments or 1
     return replace(strategy, compressed=False, overlap=overlap, fragments=fragments, gathered=streamed)
 
 
@@ -48,7 +51,9 @@ def _streamed_share(settings: Settings) -> float:
     if name == "top-k":
         return 2 * float(number or SPARSELOCO_DENSITY)  # values and indices
     share = VALUE_BYTES.get(name, VALUE_BYTES["int8"]) / 4
-    return (1 + share) * SPARSELOCO_DENSITY if settings.outer == "sparseloco" else share
+    if settings.outer == "sparseloco":
+        return (1 + share) * SPARSELOCO_DENSITY
+    return share
 
 
 def layout_costs(
@@ -73,12 +78,12 @@ def layout_costs(
     problem = Problem(
         kinds=tuple(
             DeviceKind(
-                name=each.conditions.device,
-                costs={strategy.microbatches: each.costs},
-                cores=each.cores,
-                is_cpu=each.conditions.device == CPU,
+                name=device_costs.conditions.device,
+                costs={strategy.microbatches: device_costs.costs},
+                cores=device_costs.cores,
+                is_cpu=device_costs.conditions.device == CPU,
             )
-            for each in distinct
+            for device_costs in distinct
         ),
         devices=tuple((worker.device, distinct.index(by_rank[worker.rank])) for worker in by_stage),
         strategies=(strategy,),
