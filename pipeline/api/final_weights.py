@@ -37,18 +37,20 @@ ORIGIN = "._origin"  # follows the name of a frozen weight, in an entry that has
 
 def stage_weights(stage: Stage, *, copy: bool = True) -> Weights:
     """Return the state that a stage owns: a copy on the CPU, or else views of the live tensors."""
-    live = {name.removeprefix("model."): each.detach() for name, each in stage.model_state().items()}
+    live = {name.removeprefix("model."): tensor.detach() for name, tensor in stage.model_state().items()}
     unset = [name for name, home in stage.homes().items() if home.is_unset]
     live |= {name.removeprefix("model.") + IS_NONE: torch.zeros(1, device="cpu") for name in unset}
-    return _copied(live, stage) if copy else live
+    if copy:
+        return _copied(live, stage)
+    return live
 
 
 def _copied(weights: Weights, stage: Stage) -> Weights:
     """Copy a stage's weights to the CPU, except the frozen parameters that are there."""
     frozen = flattened(stage.weights.frozen)
     return {
-        name: each.to("cpu", copy=name not in frozen, memory_format=torch.contiguous_format)
-        for name, each in weights.items()
+        name: tensor.to("cpu", copy=name not in frozen, memory_format=torch.contiguous_format)
+        for name, tensor in weights.items()
     }
 
 
@@ -63,31 +65,43 @@ def collect_weights(trainer: Worker, own: Weights, *, on_disk: bool = False, mod
         on_disk: keep what is received in a temporary file, for a model that may not fit into memory.
         model: if it is peft's, its frozen weights that `init` has are not sent; see `LeftOutWeights`.
     """
-    collectives, world = trainer.collectives, trainer.world
+    collectives = trainer.collectives
+    world = trainer.world
     if is_peft_model(model) and world.num_stages > 1:
-        state = by_reference(trainer.stage, {f"model.{name}": each for name, each in own.items()})
-        own = {name.partition(".")[2] + ORIGIN * name.startswith(BASE): each for name, each in state.items()}
-    chief, places = chief_host(world), world.places
+        state = by_reference(trainer.stage, {f"model.{name}": tensor for name, tensor in own.items()})
+        own = {}
+        for name, tensor in state.items():
+            suffix = ORIGIN if name.startswith(BASE) else ""
+            own[name.partition(".")[2] + suffix] = tensor
+    chief = chief_host(world)
+    places = world.places
     while True:
         live = map(int, collectives.sum_over_all({str(world.rank): 1.0}))
         main = min(live, key=lambda rank: (places[rank].host != chief, rank))
-        found = _gather(own, world, places[main].stage, on_disk) if places[main].pipeline == world.pipeline else None
-        if collectives.any_of(found is not None):
-            return None if found is None else found | _copied(own, trainer.stage)
+        gathered = None
+        if places[main].pipeline == world.pipeline:
+            gathered = _gather(own, world, places[main].stage, on_disk)
+        if not collectives.any_of(gathered is not None):
+            continue  # the main rank was lost
+        if gathered is None:
+            return None
+        return gathered | _copied(own, trainer.stage)
 
 
 def _gather(own: Weights, world: World, receiver: int, on_disk: bool) -> Weights | None:
     group = world.pipeline_group()
     if group is None:
         return own
-    layouts = gather_values({name: [str(each.dtype), list(each.shape)] for name, each in own.items()}, group)
+    layouts = gather_values({name: [str(tensor.dtype), list(tensor.shape)] for name, tensor in own.items()}, group)
     if world.stage != receiver:
         for tensor in own.values():
             dist.send(as_bytes(tensor), dist.get_global_rank(group, receiver), group=group)
         return None
     weights = dict(own)
     for stage, layout in enumerate(layouts):
-        for name, (dtype, shape) in layout.items() if stage != receiver else ():
+        if stage == receiver:
+            continue
+        for name, (dtype, shape) in layout.items():
             weights[name] = _empty(shape, getattr(torch, dtype.removeprefix("torch.")), on_disk)
             dist.recv(as_bytes(weights[name]), dist.get_global_rank(group, stage), group=group)
     return weights
@@ -116,17 +130,20 @@ class LeftOutWeights:
     """
 
     def __init__(self, weights: Mapping[str, Tensor], init: str | None = None) -> None:
-        found = ((name, each) for name, each in weights.items() if name.endswith(ORIGIN))
-        self.origins = {name.removesuffix(ORIGIN): Origin.from_tensor(each) for name, each in found}
+        self.origins = {
+            name.removesuffix(ORIGIN): Origin.from_tensor(tensor)
+            for name, tensor in weights.items()
+            if name.endswith(ORIGIN)
+        }
         self._reader = BaseReader(init if current_attempt(os.environ) else None)
         self._reader.open(self.origins.values())
 
     def read(self, names: Iterable[str]) -> Weights:
         """Return these weights with their scales, in temporary files; raises `UserError` if the source has changed."""
         return {
-            entry_name(name, key): _empty(list(each.shape), each.dtype, on_disk=True).copy_(each)
+            entry_name(name, key): _empty(list(tensor.shape), tensor.dtype, on_disk=True).copy_(tensor)
             for name in names
-            for key, each in self._reader.read(name, self.origins[name])[0].items()
+            for key, tensor in self._reader.read(name, self.origins[name])[0].items()
         }
 
     def part_of_adapters(self, model: Any) -> list[str]:
@@ -136,22 +153,33 @@ class LeftOutWeights:
         tensors = dict(named_state(model))
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # saving gives them again
-            saved = {name for each in model.peft_config for name in get_peft_model_state_dict(model, adapter_name=each)}
+            saved = {
+                name for adapter in model.peft_config for name in get_peft_model_state_dict(model, adapter_name=adapter)
+            }
         needed = {id(tensors[name]) for name in saved & tensors.keys()}
         return [name for name in self.origins if id(tensors[name]) in needed]
 
 
 def values_by_id(model: nn.Module, weights: Mapping[str, Tensor]) -> dict[int, Tensor]:
     """Return id(tensor) -> value, for the model's tensors that `weights` has under any of their names."""
-    found = ((tensor, unflattened(tensor, name, weights)) for name, tensor in named_state(model))
-    return {id(tensor): value for tensor, value in found if value is not None}
+    values = {}
+    for name, tensor in named_state(model):
+        value = unflattened(tensor, name, weights)
+        if value is not None:
+            values[id(tensor)] = value
+    return values
 
 
 def with_wrappers(model: object, weights: Mapping[str, Any]) -> dict[str, Any]:
     """Return `weights` with the model's tensor subclasses whole again, as its state dict has them."""
     whole = dict(weights)
-    for name, tensor in named_state(model) if isinstance(model, nn.Module) else ():
-        if name not in whole and (value := unflattened(tensor, name, whole)) is not None:
+    if not isinstance(model, nn.Module):
+        return whole
+    for name, tensor in named_state(model):
+        if name in whole:
+            continue
+        value = unflattened(tensor, name, whole)
+        if value is not None:
             for part in flattened({name: value}):
                 del whole[part]
             whole[name] = value
@@ -162,7 +190,8 @@ def put_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
     """Make these values the model's. Parameters share their memory; buffers, which a forward may change, do not."""
     values = values_by_id(model, weights)
     for _, tensor in named_state(model):
-        if (value := values.pop(id(tensor), None)) is not None:
+        value = values.pop(id(tensor), None)
+        if value is not None:
             give_value(tensor, value if isinstance(tensor, nn.Parameter) else value.clone())
     put_missing_state(model, weights)
 
@@ -171,7 +200,8 @@ def copy_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
     """Copy these values into the memory of the model's tensors, except those that are on another stage."""
     values = values_by_id(model, weights)
     for _, tensor in named_state(model):
-        if (value := values.pop(id(tensor), None)) is not None and not tensor.is_meta:
+        value = values.pop(id(tensor), None)
+        if value is not None and not tensor.is_meta:
             tensor.detach().copy_(value)
     put_missing_state(model, weights)
 
@@ -179,7 +209,7 @@ def copy_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
 def put_missing_state(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
     """Give the model its extra state, its quantised layers' scales, and the buffers that were or have become None."""
     put_scales(model, weights)
-    device = next((each.device for each in model.parameters() if not each.is_meta), None)
+    device = next((parameter.device for parameter in model.parameters() if not parameter.is_meta), None)
     for name, home in sorted(find_homes([("", model)]).items(), key=lambda item: item[1].is_extra):
         if name + IS_NONE in weights or (name in weights and home.buffer is None):
             home.write(weights.get(name), device)

@@ -112,7 +112,8 @@ def fit(
     report_uncaught_errors()
     of_task = {"val": val, "test": test, "loss": loss, "count": count, "example": example, "check": check}
     of_task["evaluation"] = make_evaluation(compute_metrics, preprocess_logits_for_metrics, label_names, callbacks)
-    loaded, options = unwrap_loader(data, sampler), {**options, "init": init}
+    loaded = unwrap_loader(data, sampler)
+    options = {**options, "init": init}
     return _join_and_fit(model, loaded, collate, processing_class, optimizer, scheduler, of_task, options, argv)
 
 
@@ -128,11 +129,14 @@ def _join_and_fit(
     argv: Sequence[str] | None,
 ) -> Result:
     """Do what `fit` says; `of_task` are the arguments that only `make_task` needs."""
-    named = optimizer if isinstance(optimizer, str) else None
-    resolved = resolve_options({**options, "optimizer": named}, argv, of_loader=loaded.options)
-    data, collate, files = loaded.data, loaded.collate or collate, ModelFiles(_module_of(model), processing_class)
+    optimizer_name = optimizer if isinstance(optimizer, str) else None
+    resolved = resolve_options({**options, "optimizer": optimizer_name}, argv, of_loader=loaded.options)
+    data = loaded.data
+    collate = loaded.collate or collate
+    files = ModelFiles(_module_of(model), processing_class)
     files.note_collator(collate)
-    own_optimizer = _user_optimizer(model, None if isinstance(optimizer, str) else optimizer, scheduler, resolved)
+    optimizer_object = None if isinstance(optimizer, str) else optimizer
+    user_optimizer = _user_optimizer(model, optimizer_object, scheduler, resolved)
     world = join_job(resolved)
     settings = for_this_attempt(resolved.settings, world)
     with logging_rank(world.rank):
@@ -143,7 +147,7 @@ def _join_and_fit(
             task = make_task(model, data, settings, world, collate=collate, **of_task)
             train = with_sampler(task.train, loaded, settings, pipelines=world.num_pipelines)
             task = replace(task, chooses_schedule="pipeline" not in resolved.given)
-            return replace(task, train=train, optimizer=own_optimizer, model_files=files.as_tensors)
+            return replace(task, train=train, optimizer=user_optimizer, model_files=files.as_tensors)
 
         result = _fit(model, task_of, settings, world, processing_class=files.processing_class)
     if resolved.flags.keys() & {"dry_run", "measure"}:
@@ -163,7 +167,8 @@ def _fit(
 ) -> Result:
     """Make the task and train it, and leave the module and the random generators in order however that ends."""
     set_up_device(settings, world)
-    module, on_meta = _module_of(model), is_on_meta(model)
+    module = _module_of(model)
+    on_meta = is_on_meta(model)
     with (
         kept_generators(world.device),
         ExitStack() if module is None else set_up_module(module, world.device) as cleanup,
@@ -184,11 +189,13 @@ def describe_batch(model: nn.Module | LayeredModel, settings: Settings, world: W
     """Return the first line of a run, which states the global batch."""
     name = model.name if isinstance(model, LayeredModel) else type(model).__name__
     total = settings.global_batch_size(world.num_pipelines) * settings.accumulate
-    parts = f"{settings.batch_size} per pipeline x {world.num_pipelines} pipeline(s)"
+    counted = settings.counted_pipelines(world.num_pipelines)
     if settings.unequal_batches:
         parts = f"{settings.batch_size_text} on {world.num_pipelines} pipelines"
-    elif (counted := settings.counted_pipelines(world.num_pipelines)) != world.num_pipelines:
+    elif counted != world.num_pipelines:
         parts = f"{settings.batch_size} per pipeline x {counted} pipeline(s) at first"
+    else:
+        parts = f"{settings.batch_size} per pipeline x {world.num_pipelines} pipeline(s)"
     accumulated = f" x {settings.accumulate} accumulated" if settings.accumulate > 1 else ""
     return f"{name}: global batch {total} ({parts}{accumulated})"
 
@@ -207,7 +214,7 @@ def _user_optimizer(
 def check_start(model: nn.Module | LayeredModel, settings: Settings, world: World) -> None:
     """Raise `UserError` if the model lacks weights that the options do not provide, or --export cannot be written."""
     module = _module_of(model)
-    is_partial = module is not None and any(isinstance(each, Released) for each in module.parameters())
+    is_partial = module is not None and any(isinstance(parameter, Released) for parameter in module.parameters())
     if is_partial and (settings.init is None or module is not model):
         raise UserError(
             "after fit on several ranks, each holds only its stage of this model; export the result, and build the "
@@ -226,9 +233,13 @@ def _run(
     reads_init: bool,
     processing_class: Any,
 ) -> Result:
-    hooks, was_frozen = _FitHooks(model, task, world), gc.get_freeze_count() > 0
+    hooks = _FitHooks(model, task, world)
+    was_frozen = gc.get_freeze_count() > 0
     try:
-        train(replace(settings, init=None, init_partial=False) if reads_init else settings, task, world, hooks=hooks)
+        train_settings = settings
+        if reads_init:  # the blocks read the weights themselves
+            train_settings = replace(settings, init=None, init_partial=False)
+        train(train_settings, task, world, hooks=hooks)
     except BaseException:
         hooks.keep_progress()
         raise
@@ -236,9 +247,10 @@ def _run(
         if not was_frozen:
             gc.unfreeze()  # the trainer froze all objects, its own among them
     if hooks.module is not None:
-        # It has the rest, if it was trained itself.
-        names = flattened(dict(hooks.module.named_parameters(remove_duplicate=False)))
-        put_weights(hooks.module, {k: v for k, v in hooks.own.items() if k in names or world.identity.threads})
+        # The module has its buffers already, unless threads have trained copies of it.
+        parameters = flattened(dict(hooks.module.named_parameters(remove_duplicate=False)))
+        weights = {name: tensor for name, tensor in hooks.own.items() if name in parameters or world.identity.threads}
+        put_weights(hooks.module, weights)
     return Result(
         steps=hooks.steps,
         val_losses=hooks.val_losses,
@@ -252,7 +264,8 @@ def _run(
 
 
 def _evaluated(trainer: Trainer) -> dict[str, Any]:
-    monitor, best = trainer.monitor, trainer.monitor.best_checkpoint()
+    monitor = trainer.monitor
+    best = trainer.monitor.best_checkpoint()
     return {
         "metrics": monitor.metrics | trainer.test_output.metrics,
         "predictions": trainer.test_output.predictions,
@@ -283,7 +296,8 @@ class _FitHooks(RunHooks):
         self.own: Weights = {}
         self.all: Weights | None = None
         self.microbatches: int | None = None
-        self.steps, self.val_losses = 0, tuple[float, ...]()
+        self.steps = 0
+        self.val_losses: tuple[float, ...] = ()
         self.evaluated: dict[str, Any] = {}  # the fields of `Result` that follow from metrics
 
     @override
@@ -324,7 +338,8 @@ class _FitHooks(RunHooks):
         if not self._one_process:
             live = stage_weights(trainer.stage, copy=False)
             self.all = collect_weights(trainer, live, on_disk=self._on_meta, model=self.module)
-            self.own = {name: (self.all or live).get(name, each) for name, each in live.items()}
+            collected = self.all or {}
+            self.own = {name: collected.get(name, tensor) for name, tensor in live.items()}
         elif trainer.world.pipeline == trainer.replicas.writer_pipeline:
             self.own.update(stage_weights(trainer.stage))
             self.all = self.own

@@ -102,15 +102,18 @@ class Batches:
     """What `Pipeline.batches` returns. Each iteration is one pass, and the length is the steps of the next one."""
 
     def __init__(self, iterate: Callable[[], Iterator[Any]], steps: Callable[[], int]) -> None:
-        self._iterate, self._steps = iterate, steps
+        self._iterate = iterate
+        self._steps = steps
         self._begun: Iterator[Any] | None = None  # by `next`
 
     def __iter__(self) -> Iterator[Any]:
-        begun, self._begun = self._begun, None  # the loop owns its pass, so that a `break` ends it
+        begun = self._begun
+        self._begun = None  # the loop owns its pass, so that a `break` ends it
         return begun or self._iterate()
 
     def __next__(self) -> Any:
-        self._begun = self._begun or self._iterate()
+        if self._begun is None:
+            self._begun = self._iterate()
         return next(self._begun)
 
     def __len__(self) -> int:
@@ -169,26 +172,36 @@ class Pipeline:
         **options: Any,
     ) -> None:
         report_uncaught_errors()
-        for name in sorted(options.keys() & {"callbacks", "test", "val"}):
+        fit_arguments = options.keys() & {"callbacks", "test", "val"}
+        if fit_arguments:
+            name = min(fit_arguments)
             raise UserError(f"{name}= is an argument of heturun.fit; in your loop, call pipe.evaluate or pipe.predict")
         self._resolve = partial(resolve_options, {**options, "init": init}, argv)
         resolved = self._resolve()
         check_no_optimizer_options(resolved.given)
         check_loop_options(resolved)
-        self._model, self._optimizer = model, UserOptimizer(model, optimizer)
-        self._loss, self._count, self._collate = loss, count, collate
-        self._example, self._check = example, check
+        self._model = model
+        self._optimizer = UserOptimizer(model, optimizer)
+        self._loss = loss
+        self._count = count
+        self._collate = collate
+        self._example = example
+        self._check = check
         self._evaluation = make_evaluation(compute_metrics, preprocess_logits_for_metrics, label_names)
         self._predicts_only = False  # whether the model was cut on a batch without labels
         self._files = ModelFiles(model, processing_class)
         self._files.note_collator(collate)
-        self.settings, self._has_epochs = self._for_attempt(resolved.settings), "epochs" in resolved.given
+        self.settings = self._for_attempt(resolved.settings)
+        self._has_epochs = "epochs" in resolved.given
         self._given_microbatches = self.settings.microbatches
-        world = self._world = self._join_job(resolved)
+        world = self._join_job(resolved)
+        self._world = world
         check_loop_launcher(world)
         check_start(model, self.settings, world)
-        self.rank, self.stage = world.rank, world.stage
-        self.pipeline, self.num_pipelines = world.pipeline, world.num_pipelines
+        self.rank = world.rank
+        self.stage = world.stage
+        self.pipeline = world.pipeline
+        self.num_pipelines = world.num_pipelines
         self.metrics: dict[str, float] = {}
         self._checkpoints = LoopCheckpoints(self._optimizer, self.settings)
         self._started: LoopRank | None = None
@@ -198,7 +211,10 @@ class Pipeline:
         self._pass: _Pass | None = None
         self._stored_order: tuple[int, str | None] = (0, None)  # of the epoch that a loaded checkpoint is in
         self._has_passes = False
-        self._has_own_batches = self._is_closed = self._has_failed = self._has_warned_unsplit = False
+        self._has_own_batches = False
+        self._is_closed = False
+        self._has_failed = False
+        self._has_warned_unsplit = False
         with logging_rank(world.rank):
             logger.info(self._describe())
             set_up_device(self.settings, world)
@@ -233,20 +249,25 @@ class Pipeline:
         with self._call():
             loaded = unwrap_loader(data, sampler)
             self._follow_loader(loaded)
-            found = self._open(loaded.data, loaded.collate or collate, "batches")
-            check_stream(self.settings, found.split)
-            found = self._in_order_of(loaded, found)
-            return Batches(lambda: self._iterate(found), lambda: self._plan_of(found).steps)
+            loop_data = self._open(loaded.data, loaded.collate or collate, "batches")
+            check_stream(self.settings, loop_data.split)
+            loop_data = self._in_order_of(loaded, loop_data)
+            return Batches(lambda: self._iterate(loop_data), lambda: self._plan_of(loop_data).steps)
 
     def _follow_loader(self, loaded: Loaded) -> None:
         """Take a DataLoader's batch size and workers, unless flags override them."""
-        settings = self._resolve(of_loader=loaded.options).settings if loaded.options else self.settings
+        settings = self.settings
+        if loaded.options:
+            settings = self._resolve(of_loader=loaded.options).settings
         if self._started is not None and settings.batch_size != self.settings.batch_size:
             raise UserError(
                 f"the DataLoader has batch_size={settings.batch_size}, but this Pipeline has begun with "
                 f"{self.settings.batch_size}; give both the same batch_size="
             )
-        self.settings = settings if self._started is None else replace(self.settings, workers=settings.workers)
+        if self._started is None:
+            self.settings = settings
+        else:
+            self.settings = replace(self.settings, workers=settings.workers)
 
     def _in_order_of(self, loaded: Loaded, data: LoopData) -> LoopData:
         if loaded.sampler is None:
@@ -263,18 +284,23 @@ class Pipeline:
     def _iterate(self, data: LoopData) -> Iterator[Any]:
         with self._call():
             self._between_passes("batches").agree("batches")
-            trainer, plan = self._rank.trainer, self._plan_of(data)
+            trainer = self._rank.trainer
+            plan = self._plan_of(data)
             if plan.first == plan.end:
                 trainer.position = DataPosition(trainer.position.epoch + 1)
             if not plan.steps:  # the epoch has no batch left, or max_steps is reached
                 return
-            if (order := data.split.order) is not None:
+            order = data.split.order
+            if order is not None:
                 order.restore(*self._stored_order)
                 share_pass(order, plan.sampler.epoch(plan.first), trainer.collectives, lambda: self.is_main)
             trainer.task = replace(trainer.task, train=replace(placeholder_split(), order=order))  # for checkpoints
-            assignment, self._has_passes = trainer.begin_pass(plan), True
-        current = self._pass = _Pass(plan, trainer.steps)
-        layout, workers = self._rank.data.batches, self.settings.workers or 0
+            assignment = trainer.begin_pass(plan)
+            self._has_passes = True
+        current = _Pass(plan, trainer.steps)
+        self._pass = current
+        layout = self._rank.data.batches
+        workers = self.settings.workers or 0
         constants = Rows(layout.unflatten(layout.example)).numbers()
         try:
             batches = data.read(assignment, layout, self._world, workers=workers)
@@ -290,7 +316,8 @@ class Pipeline:
             self._end_pass(finished=True)
 
     def _end_pass(self, *, finished: bool) -> None:
-        ended, self._pass = self._pass, None
+        ended = self._pass
+        self._pass = None
         if ended is not None:
             self._rank.trainer.end_pass(ended.plan, finished=finished)
 
@@ -327,11 +354,15 @@ class Pipeline:
 
     def _split(self, batch: Any) -> list[tuple[Any, int]]:
         """Return the micro-batches of a step, with their numbers of samples."""
-        microbatches, min_samples = self.settings.microbatches_of(self.pipeline), self._rank.trainer.least_samples
-        parts = split_batch(
-            batch, microbatches, min_samples=min_samples, origin=None if self._pass is None else self._pass.batch
-        )
-        if len(parts) == 1 < min(microbatches, parts[0][1] // min_samples) and not self._has_warned_unsplit:
+        microbatches = self.settings.microbatches_of(self.pipeline)
+        min_samples = self._rank.trainer.least_samples
+        origin = None if self._pass is None else self._pass.batch
+        parts = split_batch(batch, microbatches, min_samples=min_samples, origin=origin)
+        if len(parts) != 1 or self._has_warned_unsplit:
+            return parts
+        _, samples = parts[0]
+        possible_parts = min(microbatches, samples // min_samples)
+        if possible_parts > 1:
             self._has_warned_unsplit = True
             logger.warning(
                 "a batch runs as one micro-batch, since it is not clear which of its values belong to each sample; "
@@ -365,7 +396,10 @@ class Pipeline:
     def epoch(self) -> int:
         """The number of passes that have ended, including those before a checkpoint that was loaded."""
         if self._started is not None:
-            return self._started.trainer.position.epoch + (self._pass is not None and self._pass.is_left)
+            epoch = self._started.trainer.position.epoch
+            if self._pass is not None and self._pass.is_left:  # the trainer counts that pass at the next call
+                epoch += 1
+            return epoch
         return 0 if self._resume is None else self._resume.position.epoch
 
     @property
@@ -377,23 +411,34 @@ class Pipeline:
         Raises:
             UserError: the batches are your own, and `max_steps` was not given.
         """
-        current, max_steps = self._pass, self.settings.max_steps
-        if current is None or current.is_left:
-            steps, within = float(self.steps), None
-        else:
-            steps, within = current.steps_before + current.done, current.plan.fraction(current.done)
+        current = self._pass
+        max_steps = self.settings.max_steps
+        steps = float(self.steps)
+        epoch_fraction: float | None = None
+        if current is not None and not current.is_left:
+            steps = current.steps_before + current.done
+            epoch_fraction = current.plan.fraction(current.done)
         if self._has_own_batches and max_steps is None:
             raise UserError("pipe.progress cannot know the number of your own batches; give max_steps=")
-        fractions = [steps / max_steps] if max_steps else []
+        fractions = []
+        if max_steps:
+            fractions.append(steps / max_steps)
         if self._has_epochs:
-            fractions.append((self.epoch + (within or 0.0)) / self.settings.epochs)
-        return min(1.0, max(fractions, default=float(self.epoch > 0) if within is None else within))
+            fractions.append((self.epoch + (epoch_fraction or 0.0)) / self.settings.epochs)
+        if fractions:  # the run ends at whichever limit comes first
+            return min(1.0, max(fractions))
+        if epoch_fraction is not None:
+            return min(1.0, epoch_fraction)
+        return 1.0 if self.epoch > 0 else 0.0
 
     @property
     def is_main(self) -> bool:
         """Whether this is the one process that should print, the lowest live rank on the chief's host."""
-        world, chief = self._world, chief_host(self._world)
-        live = range(world.num_pipelines) if self._started is None else self._rank.trainer.replicas.participants().live
+        world = self._world
+        chief = chief_host(self._world)
+        live: Iterable[int] = range(world.num_pipelines)
+        if self._started is not None:
+            live = self._rank.trainer.replicas.participants().live
         ranks = (rank for pipeline in live for rank in world.placement.ranks_of(pipeline))
         return world.rank == min(ranks, key=lambda rank: (world.places[rank].host != chief, rank), default=None)
 
@@ -407,10 +452,10 @@ class Pipeline:
         """
         with self._call():
             if self._started is None and is_on_meta(self._model):
-                has_example = self._example is not None
-                self._start_on_batch(
-                    self._example if has_example else labelled_prompt(self._model, self._loss, args, kwargs)
-                )
+                example = self._example
+                if example is None:
+                    example = labelled_prompt(self._model, self._loss, args, kwargs)
+                self._start_on_batch(example)
             elif self._started is None:
                 self._fill_whole_model()
         if self._started is None:
@@ -458,7 +503,8 @@ class Pipeline:
             if function is None:
                 parts = split_batch(batch, self.settings.microbatches_of(self.pipeline))
             else:
-                data, parts = replace(data, count=None), [(batch, 1)]
+                data = replace(data, count=None)
+                parts = [(batch, 1)]
             inputs, weights = zip(*data.weigh(parts), strict=True)
             recorder = make_recorder(
                 rank.trainer.task, device=self._world.device, ignored=ignore_keys, function=function, keeps=outputs
@@ -477,13 +523,18 @@ class Pipeline:
             UserError: it is called inside a pass of an elastic job, or the data have no labels.
         """
         with self._call():
-            sets = named_sets(data, self._data["batches"].data if "batches" in self._data else None) or {"": data}
-            found = {name: self._evaluate(each, collate, "evaluate", name).metrics for name, each in sets.items()}
-            if not all(found.values()):
+            train_data = self._data["batches"].data if "batches" in self._data else None
+            sets = named_sets(data, train_data) or {"": data}
+            metrics_by_set = {}
+            for name, data_set in sets.items():
+                metrics_by_set[name] = self._evaluate(data_set, collate, "evaluate", name).metrics
+            if not all(metrics_by_set.values()):
                 raise UserError("pipe.evaluate was given data without labels; call pipe.predict")
-            self.metrics = dict(next(iter(found.values())))
-            for name in found if "" not in found or self._evaluation.compute_metrics is not None else ():
-                self.metrics |= prefixed(found[name], "eval", name)
+            self.metrics = dict(next(iter(metrics_by_set.values())))
+            has_names = "" not in metrics_by_set
+            if has_names or self._evaluation.compute_metrics is not None:
+                for name, metrics in metrics_by_set.items():
+                    self.metrics |= prefixed(metrics, "eval", name)
             return self.metrics["loss"]
 
     def predict(self, data: Any, *, collate: Collate | None = None) -> PredictionOutput:
@@ -493,16 +544,17 @@ class Pipeline:
             UserError: it is called inside a pass of an elastic job.
         """
         with self._call():
-            found = self._evaluate(data, collate, "predict")
-            return PredictionOutput(*found.outputs, {} if self._predicts_only else prefixed(found.metrics, "test"))
+            evaluated = self._evaluate(data, collate, "predict")
+            metrics = {} if self._predicts_only else prefixed(evaluated.metrics, "test")
+            return PredictionOutput(*evaluated.outputs, metrics)
 
     def _evaluate(self, data: Any, collate: Collate | None, action: str, name: str = "") -> Evaluated:
         self._check_between_passes(action)
-        found = self._open(data, collate, action, name)
+        loop_data = self._open(data, collate, action, name)
         rank = self._between_passes(action)
         rank.agree(action)
         check_evaluates(rank.cut, stages=max(self._world.placement.depths))
-        return rank.trainer.evaluate(found.split, predicts=action == "predict")
+        return rank.trainer.evaluate(loop_data.split, predicts=action == "predict")
 
     def save(self, directory: str | os.PathLike[str], *, scheduler: LRScheduler | None = None) -> None:
         """Add a checkpoint of the weights, the optimiser, the counters and `scheduler` to a directory of all hosts.
@@ -555,9 +607,8 @@ class Pipeline:
                 self._files.processing_class = processing_class
             if self._started is None and self._resume is not None:
                 weights = self._checkpoints.weights(self._resume) if self.is_main else None
-                Result(settings=self.settings, _weights=weights, _model=self._model).export(
-                    path, processing_class=self._files.processing_class
-                )
+                result = Result(settings=self.settings, _weights=weights, _model=self._model)
+                result.export(path, processing_class=self._files.processing_class)
             else:
                 self._between_passes("export").agree(EXPORT + os.fspath(path))
 
@@ -590,7 +641,9 @@ class Pipeline:
 
     def _open(self, data: Any, collate: Collate | None, action: str, name: str = "") -> LoopData:
         """Return the readers of a data set. A new one is compared between the ranks, and the first starts the job."""
-        collate, split, key = collate or self._collate, TRAIN if action == "batches" else VALIDATION, action + name
+        collate = collate or self._collate
+        split = TRAIN if action == "batches" else VALIDATION
+        key = action + name
         self._check_has_loss(action)
         if key in self._data and self._data[key].is_for(data, collate):
             return self._data[key]
@@ -599,25 +652,33 @@ class Pipeline:
         source = BatchSource(data, collator, seed=self.settings.seed, split=split)
         if not len(source):
             raise UserError(f"pipe.{action} was given no samples; give a data set that has some")
-        if self._started is None and not (action == "predict" and self._start_for_prediction(first_batch(source))):
+        if self._started is None and action == "predict":
+            self._start_for_prediction(first_batch(source))
+        if self._started is None:
             self._start(self._prepare(data, collate))
         rank = self._between_passes(action)
         rank.agree(f"{action} with new data")
-        found = LoopData(data, collate, source, self._split_of(source, action))
-        field = "train" if split == TRAIN else "val"
-        check_same_data(replace(rank.trainer.task, **{field: found.split}), rank.trainer.collectives)  # type: ignore[arg-type]
+        loop_data = LoopData(data, collate, source, self._split_of(source, action))
         if split == TRAIN:
-            self._checkpoints.note_data(rank.trainer, found.split)
-        self._data[key] = found
-        return found
+            task = replace(rank.trainer.task, train=loop_data.split)
+        else:
+            task = replace(rank.trainer.task, val=loop_data.split)
+        check_same_data(task, rank.trainer.collectives)
+        if split == TRAIN:
+            self._checkpoints.note_data(rank.trainer, loop_data.split)
+        self._data[key] = loop_data
+        return loop_data
 
     def _split_of(self, source: BatchSource, action: str) -> Split:
-        data, given = self._rank.data, self._evaluation
+        data = self._rank.data
+        evaluation = self._evaluation
         if action == "evaluate":
             return validation_split(
-                data, source, given, called="the data set of pipe.evaluate", remedy="call pipe.predict"
+                data, source, evaluation, called="the data set of pipe.evaluate", remedy="call pipe.predict"
             )
-        return output_split(data, source, given.label_names) if action == "predict" else data.split(source)
+        if action == "predict":
+            return output_split(data, source, evaluation.label_names)
+        return data.split(source)
 
     def _prepare_for_trials(self) -> None:
         if self._stored is None:
@@ -654,7 +715,9 @@ class Pipeline:
         if stand_in is None:
             return False
         if self._example is None:
-            self._loss, self._count, self._predicts_only = stand_in, None, True
+            self._loss = stand_in
+            self._count = None
+            self._predicts_only = True
             self._evaluation = replace(self._evaluation, compute_metrics=None, label_names=None)
         self._start_on_batch(batch)
         return True
@@ -667,7 +730,8 @@ class Pipeline:
             )
 
     def _start(self, prepared: UserData) -> None:
-        settings, model = self._resumed_settings(), self._model
+        settings = self._resumed_settings()
+        model = self._model
         self._prepare_for_trials()
         self._started = LoopRank(
             model,
@@ -740,5 +804,6 @@ class Pipeline:
         return self
 
     def __exit__(self, kind: type | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self._has_failed |= error is not None
+        if error is not None:
+            self._has_failed = True
         self.close()
