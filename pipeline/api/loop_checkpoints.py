@@ -57,7 +57,8 @@ class LoopCheckpoints:
     """Saves and reads one loop's checkpoints, and keeps it from writing among those of another run."""
 
     def __init__(self, optimizer: UserOptimizer, settings: Settings) -> None:
-        self._optimizer, self._settings = optimizer, settings
+        self._optimizer = optimizer
+        self._settings = settings
         self._own: set[Path] = set()  # the directories that this loop has saved to or loaded from
         self._data: StoredFingerprint | None = None  # of the current training data; only first stages have it
         self._loaded: tuple[str, StoredFingerprint | None] = "", None  # a checkpoint and its data, until compared
@@ -74,7 +75,8 @@ class LoopCheckpoints:
         follows_options = global_batch == trainer.settings.global_batch_size(trainer.world.num_pipelines)
         if loaded is None or not (loaded.is_recorded or follows_options):
             return
-        if warning := global_batch_warning(loaded.size, global_batch, folder=loaded.folder):
+        warning = global_batch_warning(loaded.size, global_batch, folder=loaded.folder)
+        if warning:
             logger.warning(warning)
             if loaded.has_schedule:
                 logger.warning(
@@ -85,7 +87,8 @@ class LoopCheckpoints:
     def note_data(self, trainer: SteppedTrainer, train: Split) -> None:
         """Take the fingerprint of new training data, and warn if a checkpoint that was just loaded had others."""
         self._data = stored_fingerprint(train) if trainer.world.stage == 0 else None
-        (directory, stored), self._loaded = self._loaded, ("", None)
+        directory, stored = self._loaded
+        self._loaded = "", None
         if trainer.world.rank == 0:
             check_resumed_data(stored, self._data, directory=directory, run="")
 
@@ -96,20 +99,23 @@ class LoopCheckpoints:
             UserError: on all ranks, if the directory has another run's checkpoints or cannot be written.
         """
         trainer.raise_on_all(attempt(lambda: self._check_writable(directory)))
-        stored = (
-            {} if scheduler is None else {"class": type(scheduler).__name__, "state": encode(scheduler.state_dict())}
-        )
-        trainer.save(directory, stored, fingerprint=self._data)
+        scheduler_values: dict[str, Any] = {}
+        if scheduler is not None:
+            scheduler_values = {"class": type(scheduler).__name__, "state": encode(scheduler.state_dict())}
+        trainer.save(directory, scheduler_values, fingerprint=self._data)
         self._loaded = "", None
         self._own.add(directory.resolve())
 
     def _check_writable(self, directory: Path) -> None:
         if directory.exists() and not directory.is_dir():
             raise UserError(f"pipe.save: {directory} is a file; give a directory")
-        if directory.resolve() not in self._own and (found := checkpoints(directory)):
+        if directory.resolve() in self._own:
+            return
+        existing = checkpoints(directory)
+        if existing:
             raise UserError(
-                f"pipe.save: {directory} has checkpoints of an earlier run (the last: {found[-1].name}); continue that "
-                "run with pipe.load, or give another directory"
+                f"pipe.save: {directory} has checkpoints of an earlier run (the last: {existing[-1].name}); continue "
+                "that run with pipe.load, or give another directory"
             )
 
     def read(self, directory: Path, scheduler: LRScheduler | None) -> ResumeState:
@@ -126,7 +132,8 @@ class LoopCheckpoints:
         values = migrate_checkpoint_values(dcp.read_values(resume.folder))
         states = values["states"]
         check_same_optimizer(states, self._optimizer, directory=resume.folder)
-        if resume.position.samples and (seed := resume.settings["seed"]) != self._settings.seed:
+        if resume.position.samples and resume.settings["seed"] != self._settings.seed:
+            seed = resume.settings["seed"]
             logger.warning(
                 f"warning: pipe.load: {resume.folder} was saved inside an epoch with seed={seed}, this run has "
                 f"{self._settings.seed}, so the rest of that epoch may repeat samples and miss others; give seed={seed}"
@@ -145,7 +152,8 @@ class LoopCheckpoints:
                 )
             scheduler.load_state_dict(decode(stored["state"], like=scheduler.state_dict()))
         optimizer = self._optimizer.optimizer
-        _set_options(optimizer, decode(states[UserOptimizerState.name]["groups"], like=_options_of(optimizer)))
+        group_options = decode(states[UserOptimizerState.name]["groups"], like=_options_of(optimizer))
+        _set_options(optimizer, group_options)
         self._own.add(Path(resume.folder).resolve().parent)
         self._loaded = resume.folder, values.get("fingerprint")
         self._global_batch = 0
@@ -179,9 +187,9 @@ def kept_group_options(optimizer: Optimizer) -> Iterator[None]:
 
 
 def _options_of(optimizer: Optimizer) -> list[dict[str, Any]]:
-    return [{key: each[key] for key in each if key not in MEMBER_LISTS} for each in optimizer.param_groups]
+    return [{key: group[key] for key in group if key not in MEMBER_LISTS} for group in optimizer.param_groups]
 
 
 def _set_options(optimizer: Optimizer, options: list[dict[str, Any]]) -> None:
-    for group, own in zip(optimizer.param_groups, options, strict=True):
-        group.update(own)
+    for group, group_options in zip(optimizer.param_groups, options, strict=True):
+        group.update(group_options)

@@ -15,7 +15,7 @@ from torch import nn
 from typing_extensions import override
 
 from pipeline.api.cut import cut_for_run
-from pipeline.api.final_weights import collect_weights, stage_weights
+from pipeline.api.final_weights import Weights, collect_weights, stage_weights
 from pipeline.api.generation import Call, Generation
 from pipeline.api.initial_weights import share_initial_weights
 from pipeline.api.loop_data import placeholder_split
@@ -82,9 +82,11 @@ class LoopRank:
         self._model = model
         self._world = world
         self._on_meta = stored is not None
-        self._cleanup, self._init = ExitStack(), settings.init
+        self._cleanup = ExitStack()
+        self._init = settings.init
         redirect_dispatch_hooks(model, world.device, self._cleanup)
-        self._optimizer, self._files = optimizer, files
+        self._optimizer = optimizer
+        self._files = files
         self._cut = partial(cut_for_run, model, data.batches, settings, world, loss=loss, evaluates=True, check=check)
         self.cut = self._cut(stored=stored)
         self._cleanup.enter_context(self.cut.recipe.cleanup)
@@ -107,7 +109,9 @@ class LoopRank:
         self._note_parameters()
 
     def _note_parameters(self) -> None:
-        self._parameters = {id(each): (each, each.requires_grad) for each in self._model.parameters()}
+        self._parameters = {
+            id(parameter): (parameter, parameter.requires_grad) for parameter in self._model.parameters()
+        }
         self._optimised = self._count_optimised()
 
     def _count_optimised(self) -> int:
@@ -122,15 +126,23 @@ class LoopRank:
         if self._optimised != self._count_optimised():
             self._optimizer.find_parameters()
         known = self._parameters
+
+        def is_new_or_unfrozen(parameter: nn.Parameter) -> bool:
+            if id(parameter) not in known:
+                return True
+            _, was_trained = known[id(parameter)]
+            return parameter.requires_grad and not was_trained
+
         changed = {
-            id(each)
+            id(parameter)
             for module in all_modules(self._model)
-            for each in module._parameters.values()
-            if each is not None and (id(each) not in known or (each.requires_grad and not known[id(each)][1]))
+            for parameter in module._parameters.values()
+            if parameter is not None and is_new_or_unfrozen(parameter)
         }
-        for name, each in self._model.named_parameters() if changed else ():
-            if id(each) in changed:
-                self._check_may_change(name, id(each) not in known)
+        if changed:
+            for name, parameter in self._model.named_parameters():
+                if id(parameter) in changed:
+                    self._check_may_change(name, is_new=id(parameter) not in known)
         if self.trainer.collectives.is_elastic:
             self.generation.announce(Call.OTHER)
         elif self.agree("step", rebuild=bool(changed)):
@@ -161,8 +173,9 @@ class LoopRank:
         """Release the tied weights that another stage trains: their owner sends them again before they are used."""
         stage = self.trainer.stage
         owners = {tie.owner_name: tie.owner for tie in stage.ties if not tie.frozen}
-        for loan in (loan for loan in stage.borrowed if loan.owner_name in owners):
-            release(loan.leaf, f"{loan.owner_name} is on stage {owners[loan.owner_name]}", stage.device)
+        for loan in stage.borrowed:
+            if loan.owner_name in owners:
+                release(loan.leaf, f"{loan.owner_name} is on stage {owners[loan.owner_name]}", stage.device)
 
     def agree(self, action: str, *, rebuild: bool = False) -> bool:
         """Wait until all live ranks are about to take this action, such as "save", or have exported.
@@ -177,10 +190,10 @@ class LoopRank:
             if action != GENERATE:
                 self.generation.announce(Call.EXPORT if action.startswith(EXPORT) else Call.OTHER)
             actions = self.trainer.collectives.sum_over_all({action: 1.0, REBUILD: float(rebuild)})
-            is_asked = bool(actions.pop(REBUILD, 0.0))
-            exports = sorted(each for each in actions if each.startswith(EXPORT))
+            must_rebuild = bool(actions.pop(REBUILD, 0.0))
+            exports = sorted(name for name in actions if name.startswith(EXPORT))
             if len(exports) > 1 or (len(actions) > 1 and not exports):
-                calls = " while ".join(f"{ranks:g} call pipe.{each}" for each, ranks in sorted(actions.items()))
+                calls = " while ".join(f"{ranks:g} call pipe.{name}" for name, ranks in sorted(actions.items()))
                 raise UserError(
                     f"of the ranks, {calls}; all must make the same calls, so do not branch on is_main or on the loss "
                     "of a step, and under all-reduce give every pipeline the same number of batches"
@@ -190,13 +203,14 @@ class LoopRank:
             if exports:
                 self._export(Path(exports[0].removeprefix(EXPORT)))
             if not exports or action in (*exports, GENERATE):
-                return is_asked
+                return must_rebuild
 
     def _export(self, path: Path) -> None:
         trainer = self.trainer
         weights = stage_weights(trainer.stage, copy=self._world.size == 1)
-        collect = partial(collect_weights, trainer, on_disk=self._on_meta, model=self._model)
-        whole = weights if self._world.size == 1 else collect(weights)
+        whole: Weights | None = weights
+        if self._world.size != 1:
+            whole = collect_weights(trainer, weights, on_disk=self._on_meta, model=self._model)
         result = Result(settings=replace(trainer.settings, init=self._init), _weights=whole, _model=self._model)
         trainer.raise_on_all(attempt(lambda: result.export(path, processing_class=self._files.processing_class)))
 

@@ -48,13 +48,13 @@ def stored_order(resume: ResumeState | None) -> str | None:
 
 def share_run(trainer: Trainer) -> None:
     """Give all ranks of `fit` the leader's order of each epoch that is left."""
-    order, collectives, world = sampler_order(trainer.task.train), trainer.collectives, trainer.world
+    order = sampler_order(trainer.task.train)
+    collectives = trainer.collectives
+    world = trainer.world
     if order is None or trainer.settings.evaluate:
         return
-    epochs, is_alone = (
-        range(trainer.plan.position.epoch, trainer.step_schedule.epochs),
-        world.identity.threads or world.size == 1,
-    )
+    epochs = range(trainer.plan.position.epoch, trainer.step_schedule.epochs)
+    is_alone = world.identity.threads or world.size == 1
     draws = is_alone or (collectives.is_leader and not collectives.joined_late)
     if draws:
         order.restore(epochs.start, stored_order(trainer.plan.resume))
@@ -76,13 +76,22 @@ def share_pass(order: SamplerOrder, epoch: int, collectives: Collectives, is_mai
 
 def _from_any(collectives: Collectives, value: Any) -> str | None:
     """Return the string that one rank gives, or raise its `UserError`; None if no live rank gives any."""
-    found = collectives.first_problem(None if value is None else f"{int(isinstance(value, UserError))}{value}")
-    if found is not None and found[0] == "1":
-        raise UserError(found[1:])
-    return None if found is None else found[1:]
+    # `first_problem` carries one string, so its first character says whether the rest is an error.
+    sent = None
+    if isinstance(value, UserError):
+        sent = f"1{value}"
+    elif value is not None:
+        sent = f"0{value}"
+    received = collectives.first_problem(sent)
+    if received is None:
+        return None
+    if received[0] == "1":
+        raise UserError(received[1:])
+    return received[1:]
 
 
 def _check(order: SamplerOrder, epochs: range, collectives: Collectives) -> None:
-    mine = order.problem(epochs, ranks=collectives.world.size, reference=collectives.reference_value)
-    if (problem := collectives.first_problem(mine)) is not None:
+    local_problem = order.problem(epochs, ranks=collectives.world.size, reference=collectives.reference_value)
+    problem = collectives.first_problem(local_problem)
+    if problem is not None:
         raise UserError(problem)
