@@ -51,12 +51,16 @@ def cut(
     Raises:
         UserError: the model cannot be cut.
     """
-    me = identify(os.environ, hostname=socket.gethostname())
-    share_progress(me, control_channel())
+    identity = identify(os.environ, hostname=socket.gethostname())
+    share_progress(identity, control_channel())
     check_is_module(model)
-    device = torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_initialized() else CPU  # type: ignore[no-untyped-call]
-    options = replay.CutOptions(check=check, checks_now=me.rank == 0, threads=me.threads, conditions=Conditions(device))
-    with logging_rank(me.rank):
+    device = CPU
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        device = torch.device("cuda", torch.cuda.current_device())
+    options = replay.CutOptions(
+        check=check, checks_now=identity.rank == 0, threads=identity.threads, conditions=Conditions(device)
+    )
+    with logging_rank(identity.rank):
         stored = None if init is None else stored_weights(model, init)
         return replay.cut(model, example, loss=loss, stored=stored, options=options)
 
@@ -82,7 +86,8 @@ def cut_for_run(
     """
     if not isinstance(check, bool):
         raise UserError(f"check={check!r:.60}: expected True or False")
-    stages, threads = max(world.placement.depths) * settings.num_stages_per_worker, world.identity.threads
+    stages = max(world.placement.depths) * settings.num_stages_per_worker
+    threads = world.identity.threads
     options = replay.CutOptions(
         in_place=not threads,
         split=stages > 1 or bool(settings.measure or (settings.dry_run and settings.profile)),
@@ -132,10 +137,15 @@ def _is_at_hand(init: str | None) -> bool:
     """Whether a run that needs no weights can look at those of `init` without downloading them; says why not."""
     if init is None:
         return False
-    found = "it is not on this host" if is_hub_model_id(init) else attempt(lambda: open_source(init))
-    if not isinstance(found, Source):
-        logger.warning(f"warning: the weights of init={init!r} are not checked ({found}); training will need them")
-    return isinstance(found, Source)
+    if is_hub_model_id(init):
+        reason = "it is not on this host"
+    else:
+        source = attempt(lambda: open_source(init))
+        if isinstance(source, Source):
+            return True
+        reason = str(source)
+    logger.warning(f"warning: the weights of init={init!r} are not checked ({reason}); training will need them")
+    return False
 
 
 def _without_weights(model: nn.Module) -> Stored:
@@ -145,9 +155,9 @@ def _without_weights(model: nn.Module) -> Stored:
         return torch.zeros(tensor.shape, dtype=tensor.dtype, device="cpu")
 
     return {
-        name: StoredTensor(Origin("", {VALUE: name}, dtype_name(each.dtype)), partial(zeros, each))
-        for name, each in named_state(model)
-        if each.is_meta
+        name: StoredTensor(Origin("", {VALUE: name}, dtype_name(tensor.dtype)), partial(zeros, tensor))
+        for name, tensor in named_state(model)
+        if tensor.is_meta
     }
 
 
