@@ -63,43 +63,44 @@ def _source_of(model: LayeredModel) -> nn.Module:
     if isinstance(model, CutModel):
         return model.recipe.template
     existing = nn.ModuleList()
-    for index in range(len(model.blocks) if model.instance is None and model.is_prebuilt else 0):
-        existing.extend(build_selected(model, [index], 0).values())
+    if model.instance is None and model.is_prebuilt:
+        for index in range(len(model.blocks)):
+            existing.extend(build_selected(model, [index], 0).values())
     return existing
 
 
 def _tensors_of(model: nn.Module) -> dict[str, Tensor]:
     """Return the parameters, the buffers, and the tensors in plain attributes."""
-    found = {
+    tensors = {
         f"{path}.{name}".lstrip("."): value
         for path, module in model.named_modules()
         for name, value in {**vars(module), **module._buffers, **module._parameters}.items()
         if isinstance(value, Tensor) and value.layout is torch.strided and value.numel()
     }
-    return flattened(found)
+    return flattened(tensors)
 
 
 def _copy_first(
     tensors: Mapping[str, Tensor], group: dist.ProcessGroup, world: World, *, skipped_ids: Collection[int]
 ) -> None:
-    mine = {
-        name: [
-            f"{tensor.dtype} {tuple(tensor.shape)}",
-            None if tensor.is_meta or id(tensor) in skipped_ids else _crc(tensor),
-        ]
-        for name, tensor in tensors.items()
-    }
+    """Broadcast those tensors of the group's first rank whose checksums differ between the ranks."""
+    descriptions = {}
+    for name, tensor in tensors.items():
+        is_compared = not tensor.is_meta and id(tensor) not in skipped_ids
+        crc = _crc(tensor) if is_compared else None
+        descriptions[name] = [f"{tensor.dtype} {tuple(tensor.shape)}", crc]
     world.barrier("sharing the initial weights")
-    first, *others = gather_values(mine, group)
+    first, *others = gather_values(descriptions, group)
     for other in others:
         for name in sorted(first.keys() | other.keys()):
-            one, another = (each.get(name, ["missing"])[0] for each in (first, other))
+            one = first.get(name, ["missing"])[0]
+            another = other.get(name, ["missing"])[0]
             if one != another:
                 raise UserError(
                     f"the models differ: {name} is {one} on one rank, {another} on another; build the same on all"
                 )
     for name in first:
-        checksums = {each[name][1] for each in (first, *others)}
+        checksums = {of_rank[name][1] for of_rank in (first, *others)}
         if len(checksums) > 1 and None not in checksums:  # else it is read from `init`, or from a snapshot
             value = tensors[name].detach().cpu().contiguous()
             dist.broadcast(as_bytes(value), src=dist.get_global_rank(group, 0), group=group)
@@ -115,13 +116,15 @@ def _crc(tensor: Tensor) -> int:
 def _check_same_constants(model: nn.Module, collectives: Collectives) -> None:
     """Refuse random tensors outside the state dict, which elastic replicas cannot copy from each other."""
     state = flattened(dict(named_state(model)))
-    mine = {
+    checksums = {
         name: _checksum(tensor)
         for name, tensor in _tensors_of(model).items()
         if name not in state and not tensor.is_meta
     }
-    reference = collectives.reference_value(mine)
-    differing = (name for name in mine if not math.isclose(mine[name], reference.get(name, 0.0), rel_tol=TOLERANCE))
+    reference = collectives.reference_value(checksums)
+    differing = (
+        name for name in checksums if not math.isclose(checksums[name], reference.get(name, 0.0), rel_tol=TOLERANCE)
+    )
     problem = collectives.first_problem(next(differing, None))
     if problem is not None:
         raise UserError(
@@ -132,5 +135,9 @@ def _check_same_constants(model: nn.Module, collectives: Collectives) -> None:
 
 def _checksum(tensor: Tensor) -> float:
     values = tensor.detach().cpu().flatten()
-    values = (values.real if values.is_complex() else values).double().nan_to_num(0.0, 0.0, 0.0)
-    return float((values.abs() * torch.arange(len(values)).cos().add(2)).sum())
+    if values.is_complex():
+        values = values.real
+    values = values.double().nan_to_num(0.0, 0.0, 0.0)
+    # Weighing by position tells two permutations apart.
+    position_weights = torch.arange(len(values)).cos().add(2)
+    return float((values.abs() * position_weights).sum())

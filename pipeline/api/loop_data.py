@@ -45,7 +45,8 @@ class LoopData:
             feed = MicrobatchFeed(
                 samples, sampler, start_microbatch=assignment.first, workers=workers, timeout_s=world.timeout_s
             )
-            yield from ((layout.unflatten(tuple(tensors)), int(size)) for _, (size, *tensors) in feed)
+            for _, (size, *tensors) in feed:
+                yield layout.unflatten(tuple(tensors)), int(size)
             return
         k = assignment.first
         while keys := sampler.keys(k):
@@ -122,17 +123,17 @@ def split_batch(
         return [(batch, origin.samples)]
     rows = Rows(batch)
     if origin is not None:
-        found = rows.samples(origin.samples) or rows.samples() or Samples(origin.samples, divisible=False)
+        samples = rows.samples(origin.samples) or rows.samples() or Samples(origin.samples, divisible=False)
     else:
-        found = rows.samples() or _whole(rows.lengths, microbatches)
-    if not found.size:
+        samples = rows.samples() or _whole(rows.lengths, microbatches)
+    if not samples.size:
         raise UserError("a batch has no samples; leave it out")
-    parts = min(microbatches, found.size // min_samples)
-    if parts <= 1 or not found.divisible:
-        return [(batch, found.size)]
-    shortest, longer = divmod(found.size, parts)
+    parts = min(microbatches, samples.size // min_samples)
+    if parts <= 1 or not samples.divisible:
+        return [(batch, samples.size)]
+    shortest, longer = divmod(samples.size, parts)
     ends = [part * shortest + min(part, longer) for part in range(parts + 1)]
-    return [(rows.select(found.size, slice(start, stop)), stop - start) for start, stop in pairwise(ends)]
+    return [(rows.select(samples.size, slice(start, stop)), stop - start) for start, stop in pairwise(ends)]
 
 
 def _whole(lengths: list[int], microbatches: int) -> Samples:

@@ -63,9 +63,12 @@ def snapshots_for(settings: Settings) -> Snapshots | None:
         PeerLost: the launcher has not prepared this host for the attempt.
     """
     store = local_store(os.environ)
-    if store is None or (begun := store.attempt()) is None:
-        if store is None and settings.snapshot_every is not None:
+    if store is None:
+        if settings.snapshot_every is not None:
             raise UserError(f"--snapshot-every {settings.snapshot_every} needs heturun --replan; or leave it out")
+        return None
+    begun = store.attempt()
+    if begun is None:
         return None
     if str(begun.number) != os.environ.get(ATTEMPT):
         raise PeerLost(f"this host was not told which snapshot attempt {os.environ.get(ATTEMPT)} resumes")
@@ -75,7 +78,10 @@ def snapshots_for(settings: Settings) -> Snapshots | None:
 def frozen_to_be_restored() -> set[str]:
     """Return the names, in the model, of the frozen weights that this attempt's snapshot will verify and replace."""
     store = local_store(os.environ)
-    if store is None or (begun := store.attempt()) is None or begun.resumes is None:
+    if store is None:
+        return set()
+    begun = store.attempt()
+    if begun is None or begun.resumes is None:
         return set()
     try:
         left_out = left_out_of(store.folder(begun.resumes))
@@ -95,8 +101,12 @@ class Snapshots:
     """
 
     def __init__(self, store: SnapshotStore, begun: Attempt, interval: str) -> None:
-        self._store, self._attempt, self.interval = store, begun, interval
-        self.is_shared, self.final_directory, self.run = False, Path(), ""
+        self._store = store
+        self._attempt = begun
+        self.interval = interval
+        self.is_shared = False
+        self.final_directory = Path()
+        self.run = ""
         self._collectives: Collectives
         self._directory: Path | None = None  # if it is shared
         self._frozen = FrozenWriter(store)
@@ -108,7 +118,9 @@ class Snapshots:
 
     def resumed(self) -> Path | None:
         """Return the snapshot that this attempt resumes, as a checkpoint on this host; needs no other rank."""
-        return None if self._attempt.resumes is None else self._assemble(self._attempt.resumes)
+        if self._attempt.resumes is None:
+            return None
+        return self._assemble(self._attempt.resumes)
 
     def _assemble(self, snapshot: SnapshotId, *, tensors: bool = False) -> Path:
         from pipeline.checkpointing.snapshot_parts import assemble
@@ -123,24 +135,31 @@ class Snapshots:
         self._collectives = collectives
         collectives.connect()
         name = f".shared-{secrets.token_hex(8)}"
-        own = None if directory is None or not collectives.is_leader else Path(directory, name)
-        if own is not None and not collectives.joined_late:
+        marker = None
+        if directory is not None and collectives.is_leader:
+            marker = Path(directory, name)
+        if marker is not None and not collectives.joined_late:
             with suppress(OSError):  # the check of the outputs reports it
-                own.parent.mkdir(parents=True, exist_ok=True)
-                own.touch()
+                marker.parent.mkdir(parents=True, exist_ok=True)
+                marker.touch()
         try:
             name = Path(collectives.broadcast_from_zero(name)).name
-            self.is_shared = self._alike(directory is not None and Path(directory, name).exists()) == "True"
+            sees_marker = directory is not None and Path(directory, name).exists()
+            self.is_shared = self._alike(sees_marker) == "True"
         finally:
-            if own is not None:
+            if marker is not None:
                 with suppress(OSError):
-                    own.unlink()
+                    marker.unlink()
         self._directory = Path(directory) if directory is not None and self.is_shared else None
 
     def _alike(self, value: object) -> str | None:
         """Return `value` as text if all ranks have the same; one that joins late learns what it was at the start."""
-        votes = {} if self._collectives.joined_late else self._collectives.sum_over_all({str(value): 1.0})
-        alike: str | None = self._collectives.broadcast_from_zero(next(iter(votes)) if len(votes) == 1 else None)
+        unanimous = None
+        if not self._collectives.joined_late:
+            votes = self._collectives.sum_over_all({str(value): 1.0})
+            if len(votes) == 1:
+                unanimous = next(iter(votes))
+        alike: str | None = self._collectives.broadcast_from_zero(unanimous)
         return alike
 
     def start(self, settings: Settings, collectives: Collectives) -> Settings:
@@ -161,9 +180,14 @@ class Snapshots:
                 )
             settings = replace(settings, checkpoint=None, checkpoint_every=0, resume=None)
         if snapshot is not None:
-            directory = self._store.folder(snapshot) if collectives.joined_late else self._assemble(snapshot)
+            if collectives.joined_late:
+                directory = self._store.folder(snapshot)
+            else:
+                directory = self._assemble(snapshot)
             is_outdated = collectives.is_leader and self._is_outdated(directory)
-            settings = replace(settings, resume="" if collectives.broadcast_from_zero(is_outdated) else str(directory))
+            is_outdated = collectives.broadcast_from_zero(is_outdated)
+            # An empty --resume stands for the newest checkpoint in --checkpoint.
+            settings = replace(settings, resume="" if is_outdated else str(directory))
         return settings
 
     def _is_outdated(self, snapshot: Path) -> bool:
@@ -171,24 +195,31 @@ class Snapshots:
         latest = None if self._directory is None else find_latest(self._directory)
         if latest is None or self._attempt.resumes is None:
             return False
-        own, other = head_of(snapshot), head_of(latest)
-        return (
-            own.run == other.run and own.number <= other.number and own.step <= other.step and not find_damage(latest)
-        )
+        snapshot_head = head_of(snapshot)
+        checkpoint_head = head_of(latest)
+        if snapshot_head.run != checkpoint_head.run:
+            return False
+        is_newer = snapshot_head.number <= checkpoint_head.number and snapshot_head.step <= checkpoint_head.step
+        return is_newer and not find_damage(latest)
 
     def _distribute(self, settings: Settings) -> SnapshotId | None:
         """Make a snapshot of the checkpoint that the main rank would resume, unless all ranks can read it."""
-        collectives, given = self._collectives, settings.resume_directory
+        collectives = self._collectives
+        given = settings.resume_directory
         latest = None if given is None else find_latest(given)
         if self._alike(latest and head_of(latest)) is not None and self.is_shared:
             return None
-        found: Any = None
+        outcome: Any = None  # the snapshot's name, or a `UserError`
         if not collectives.joined_late:
-            is_main = self._main_rank(self._collectives.sum_over_all(self._candidate())) == collectives.world.rank
-            found = attempt(lambda: self._import(settings)) if is_main else None
-            problem = collectives.first_problem(str(found) if isinstance(found, UserError) else None)
-            found = UserError(problem) if problem else collectives.first_problem(found)
-        name = collectives.broadcast_from_zero(found)
+            candidates = collectives.sum_over_all(self._candidate())
+            if self._main_rank(candidates) == collectives.world.rank:
+                outcome = attempt(lambda: self._import(settings))
+            problem = collectives.first_problem(str(outcome) if isinstance(outcome, UserError) else None)
+            if problem:
+                outcome = UserError(problem)
+            else:
+                outcome = collectives.first_problem(outcome)  # passes on the name, which only the main rank has
+        name = collectives.broadcast_from_zero(outcome)
         return None if name is None else SnapshotId.parse(name)
 
     def _import(self, settings: Settings) -> str | None:
@@ -196,7 +227,8 @@ class Snapshots:
 
         if settings.checkpoint is not None and settings.resume_directory is None:
             check_empty(Path(settings.checkpoint))
-        if (path := select_checkpoint(settings).path) is None:
+        path = select_checkpoint(settings).path
+        if path is None:
             return None
         checkpoint = dcp.latest(path)
         snapshot = SnapshotId(self._attempt.number, dcp.read_values(checkpoint)["step"], 1, secrets.token_hex(4))
@@ -217,7 +249,8 @@ class Snapshots:
         from pipeline.checkpointing.background import Snapshot, has_memory_for
 
         self.wait()
-        snapshot = self._name(contents, "", is_wanted=not background or len(self._store.snapshots()) <= KEPT)
+        is_wanted = not background or len(self._store.snapshots()) <= KEPT
+        snapshot = self._name(contents, "", is_wanted=is_wanted)
         if snapshot is None:
             return
         warning = f"WARNING: NO SNAPSHOT after {snapshot.step} updates"
@@ -230,7 +263,8 @@ class Snapshots:
         manifest = self._manifest(contents)
 
         def write(tensors: Mapping[str, Tensor]) -> None:
-            if problem := self._write(snapshot, tensors, manifest, contents.finite, left_out if frozen else None):
+            problem = self._write(snapshot, tensors, manifest, contents.finite, left_out if frozen else None)
+            if problem:
                 logger.warning(f"{warning}: {problem}")
 
         buffers = self._buffers or Snapshot()
@@ -248,7 +282,10 @@ class Snapshots:
         snapshot = self._name(contents, TRANSIENT)
         assert snapshot is not None
         problem = self._write(snapshot, contents.tensors, self._manifest(contents), contents.finite)
-        self._sent = {f"failed {problem}" if problem else f"wrote {snapshot}": 1.0}
+        if problem:
+            self._sent = {f"failed {problem}": 1.0}
+        else:
+            self._sent = {f"wrote {snapshot}": 1.0}
 
     def wait(self) -> None:
         """Wait for this rank's background write, if there is one; needs no other rank."""
@@ -265,10 +302,13 @@ class Snapshots:
         with ranks.reporting(f"the snapshot of step {contents.step}"):
             ranks.check_all(contents.ask)
             tokens = ranks.each(lambda: secrets.token_hex(4) if is_wanted else None)
-        return SnapshotId(self._attempt.number, contents.step, len(tokens), prefix + tokens[0]) if all(tokens) else None
+        if not all(tokens):
+            return None
+        return SnapshotId(self._attempt.number, contents.step, len(tokens), prefix + tokens[0])
 
     def _manifest(self, contents: Contents) -> Manifest:
-        job, number = self._collectives.job, 0 if self._directory is None else next_number(self._directory)
+        job = self._collectives.job
+        number = 0 if self._directory is None else next_number(self._directory)
         return Manifest(contents.step, deepcopy(dict(contents.values)), {}, self.run or job, job, number)
 
     def _write(
@@ -300,22 +340,31 @@ class Snapshots:
         """
         from pipeline.checkpointing.snapshot_parts import to_checkpoint
 
-        collectives, saved, outcome = self._collectives, None, dict[str, float]()
-        sent, self._sent = self._sent, {}
-        votes = collectives.sum_over_all(sent | ({} if directory is None else self._candidate()))
+        collectives = self._collectives
+        saved: Path | UserError | None = None
+        outcome: dict[str, float] = {}
+        local_votes = self._sent
+        self._sent = {}
+        if directory is not None:
+            local_votes |= self._candidate()
+        votes = collectives.sum_over_all(local_votes)
         written = {SnapshotId.parse(name): stages for name, stages in _named(votes, "wrote ").items()}
         whole = next((snapshot for snapshot, stages in written.items() if stages == snapshot.parts), None)
         try:
             if whole is not None and directory is not None and self._main_rank(votes) == collectives.world.rank:
                 saved = attempt(lambda: to_checkpoint(self._assemble(whole, tensors=True), directory, keep=keep))
-                outcome = {f"failed {saved}" if isinstance(saved, UserError) else "done": 1.0}
+                if isinstance(saved, UserError):
+                    outcome[f"failed {saved}"] = 1.0
+                else:
+                    outcome["done"] = 1.0
             votes |= collectives.sum_over_all(outcome)
         finally:
             for snapshot in written:
                 self._store.delete(snapshot)
         if "done" in votes:
             return saved if isinstance(saved, Path) else None
-        if failures := _named(votes, "failed "):
+        failures = _named(votes, "failed ")
+        if failures:
             raise UserError(min(failures))
         raise PeerLost("a pipeline was lost while a checkpoint was collected from the hosts")
 
@@ -324,7 +373,8 @@ class Snapshots:
 
     def _main_rank(self, votes: Mapping[str, float]) -> int:
         """Return the lowest of the candidates on the chief's host, else the lowest."""
-        places, chief = self._collectives.world.places, started_for(os.environ).get("chief")
+        places = self._collectives.world.places
+        chief = started_for(os.environ).get("chief")
         ranks = sorted(map(int, _named(votes, "rank ")))
         return next((rank for rank in ranks if places[rank].host == chief), ranks[0])
 
