@@ -54,10 +54,10 @@ class BaseReader:
             if key not in self._converted:
                 self._converted[key] = converted_for(source, origin.converted_for)
             source = self._converted[key]
-        if all(each in source.shapes for each in origin.names.values()):
-            entries, found = origin.fetch(source.read, device)
-            if found.checksum == origin.checksum:
-                return entries, replace(found, source=source.address)
+        if all(stored_name in source.shapes for stored_name in origin.names.values()):
+            entries, read_origin = origin.fetch(source.read, device)
+            if read_origin.checksum == origin.checksum:
+                return entries, replace(read_origin, source=source.address)
         raise UserError(
             f"{source.where} has other weights than the run was trained on: the frozen {name} differs from what was "
             f"read from {origin.source} then; give init= those weights, or start a new run"
@@ -66,13 +66,17 @@ class BaseReader:
 
 def quantised_weights(stage: Stage) -> dict[str, nn.Module]:
     """Return the stage's quantised layers by the names of their weights."""
-    found = ((prefix, *each) for prefix, module in stage.modules for each in quantised_layers(module))
-    return {f"{prefix}{path}weight": layer for prefix, path, layer in found}
+    layers: dict[str, nn.Module] = {}
+    for prefix, module in stage.modules:
+        for path, layer in quantised_layers(module):
+            layers[f"{prefix}{path}weight"] = layer
+    return layers
 
 
 def by_reference(stage: Stage, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return a stage's `tensors` ("model.NAME") with origins in place of the weights that are as they were read."""
-    state, loaded = dict(tensors), {} if stage.origins.self_contained else stage.origins.loaded
+    state = dict(tensors)
+    loaded = {} if stage.origins.self_contained else stage.origins.loaded
     layers = quantised_weights(stage) if loaded else {}
     for name, (origin, bits) in list(loaded.items()):
         if bits is not None and f"model.{name}" in state:
@@ -93,21 +97,24 @@ def restore(stage: Stage, origins: Mapping[str, Origin]) -> None:
     Raises:
         UserError: the run has other initial weights, or they cannot be read.
     """
-    loaded, layers = stage.origins.loaded, quantised_weights(stage)
+    loaded = stage.origins.loaded
+    layers = quantised_weights(stage)
     reader = BaseReader(stage.origins.source)
     live = stage.model_state() | stage.borrowed_state()
     for name, origin in origins.items():
-        own, layer, value = loaded.get(name), layers.get(name), live[f"model.{name}"]
+        held = loaded.get(name)
+        layer = layers.get(name)
+        value = live[f"model.{name}"]
         present = {VALUE: value} | scales_of(layer)
         if present.keys() != origin.shapes.keys() or list(value.shape) != origin.shapes[VALUE]:
             raise UserError(
                 f"the frozen {name} was trained with another shape or quantisation than it has now; build the same "
                 "model, with the same BitsAndBytesConfig"
             )
-        if own is not None and own.origin.is_same_value(origin):
-            if own.bits == checksum(present):
+        if held is not None and held.origin.is_same_value(origin):
+            if held.bits == checksum(present):
                 continue
-            origin = own.origin
-        entries, found = reader.read(name, origin, value.device)
+            origin = held.origin
+        entries, read_origin = reader.read(name, origin, value.device)
         value.data.copy_(entries[VALUE])
-        loaded[name] = finish_loading(layer, entries, found)  # in another dtype, its bits will not match
+        loaded[name] = finish_loading(layer, entries, read_origin)  # in another dtype, its bits will not match

@@ -43,14 +43,14 @@ def write_part(
     directory = store.folder(snapshot)
     try:
         files = dcp.write_part(directory, tensors, stage, finite=finite)
-        own = dcp_metadata.read_metadata_file(directory / f"stage-{stage}" / dcp.METADATA_FILE)
+        metadata = dcp_metadata.read_metadata_file(directory / f"stage-{stage}" / dcp.METADATA_FILE)
         shutil.rmtree(directory / f"stage-{stage}")
-        small = {_metadata_name(stage): dcp_metadata.serialize_metadata(dcp_metadata.merge({stage: own}))}
+        small_files = {_metadata_name(stage): dcp_metadata.serialize_metadata(dcp_metadata.merge({stage: metadata}))}
         if stage == 0:
-            small[VALUES] = to_text(manifest).encode()
+            small_files[VALUES] = to_text(manifest).encode()
         if left_out is not None:
-            small[index_name(stage)] = index_text(left_out).encode()
-        for name, content in small.items():
+            small_files[index_name(stage)] = index_text(left_out).encode()
+        for name, content in small_files.items():
             write_bytes(directory / name, content)
             files[name] = file_checksum(directory / name)
         store.commit(snapshot, stage, files)
@@ -60,9 +60,11 @@ def write_part(
 
 def from_checkpoint(store: SnapshotStore, snapshot: SnapshotId, checkpoint: Path) -> None:
     """Store a checkpoint as a snapshot of one part, so that other hosts can fetch it; raises `UserError`."""
-    if (damage := find_damage(checkpoint)) is not None:
+    damage = find_damage(checkpoint)
+    if damage is not None:
         raise UserError(f"checkpoint {checkpoint}: {damage}; resume from another one")
-    directory, names = store.folder(snapshot), {dcp.METADATA_FILE: _metadata_name(0), VALUES_FILE: VALUES}
+    directory = store.folder(snapshot)
+    names = {dcp.METADATA_FILE: _metadata_name(0), VALUES_FILE: VALUES}
     try:
         directory.mkdir(parents=True)
         names |= {path.name: path.name for path in checkpoint.glob("*.distcp")}
@@ -110,10 +112,13 @@ def _merge(store: SnapshotStore, snapshot: SnapshotId) -> None:
     parts = [dcp_metadata.read_metadata_file(directory / _metadata_name(part)) for part in range(snapshot.parts)]
     whole = dcp_metadata.merge(dict(enumerate(parts)), rename=False)
     replace_file(directory / dcp.METADATA_FILE, [dcp_metadata.serialize_metadata(whole)])
-    files = {name: each for name, each in store.files(snapshot).items() if name.endswith((".distcp", INDEX_SUFFIX))}
+    files = {
+        name: checksum for name, checksum in store.files(snapshot).items() if name.endswith((".distcp", INDEX_SUFFIX))
+    }
     files[dcp.METADATA_FILE] = file_checksum(directory / dcp.METADATA_FILE)
     is_whole = not any(name.startswith(BASE) for name in whole.state_dict_metadata)
-    manifest = replace(from_text((directory / VALUES).read_bytes()), files=files, self_contained=is_whole)
+    manifest = from_text((directory / VALUES).read_bytes())
+    manifest = replace(manifest, files=files, self_contained=is_whole)
     replace_file(directory / VALUES_FILE, [to_text(manifest).encode()])
 
 

@@ -137,20 +137,23 @@ def match(state: ModelState, files: Source) -> Match:
             names.setdefault(name, names[original])
 
     class_name = _converting_class(state, files, source)
-    found = {}
+    readable = {}
     other_size = {}
-    for name in (name for name in state.blocks if name in names):
+    for name in state.blocks:
+        if name not in names:
+            continue
         origin, shape = _origin(state, name, source, names[name], class_name)
-        found[name] = StoredTensor(origin, source.read)
+        readable[name] = StoredTensor(origin, source.read)
         used.update(origin.names.values())
-        if shape != (stored_shape := source.shapes[names[name]]):
+        stored_shape = source.shapes[names[name]]
+        if shape != stored_shape:
             other_size[name] = f"{name} has shape {tuple(stored_shape)} there, {tuple(shape)} in the model"
     resized = set(map(_layer, other_size))
-    found = {name: stored for name, stored in found.items() if _layer(name) not in resized}
-    left_out = [name for name in state.tensors if name not in found and name not in optional]
+    readable = {name: stored for name, stored in readable.items() if _layer(name) not in resized}
+    left_out = [name for name in state.tensors if name not in readable and name not in optional]
     missing = [name for name in left_out if name not in names]
     superfluous = [name for name in source.shapes if name not in used and not name.endswith(DERIVED)]
-    return Match(found, missing, other_size, left_out, superfluous)
+    return Match(readable, missing, other_size, left_out, superfluous)
 
 
 def _layer(name: str) -> str:
@@ -218,7 +221,9 @@ def _converting_class(state: ModelState, files: Source, converted: Source) -> st
         return ""
     class_name = next(kind.__name__ for kind in type(inner[1]).__mro__ if kind.__module__.startswith("transformers."))
     repeated = attempt(lambda: converted_for(files, class_name))
-    return class_name if isinstance(repeated, Source) and shapes.items() <= repeated.shapes.items() else ""
+    if isinstance(repeated, Source) and shapes.items() <= repeated.shapes.items():
+        return class_name
+    return ""
 
 
 def _origin(state: ModelState, name: str, source: Source, stored: str, class_name: str) -> tuple[Origin, torch.Size]:
