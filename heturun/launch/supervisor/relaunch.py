@@ -109,8 +109,13 @@ class Relauncher:
         guessed: bool = False,
     ) -> None:
         assert first.placement is not None
-        self._first, self._members, self._keeper, self._console = first, members, keeper, console
-        self._signals, self._faults, self._guessed = signals, faults, guessed
+        self._first = first
+        self._members = members
+        self._keeper = keeper
+        self._console = console
+        self._signals = signals
+        self._faults = faults
+        self._guessed = guessed
         self._events: SimpleQueue[JobEvent | LaunchEnded] = SimpleQueue()  # the signals between two attempts
         self._state = ReplanState(rules=rules, paused_at=time.monotonic())
         self._replanner = Replanner(Launch(first.placement), MemberLinks(members).slow)
@@ -145,7 +150,8 @@ class Relauncher:
 
     def _adopt(self) -> Pause:
         """Continue the job of a lost launcher, if the hosts have one."""
-        if (record := self._members.adopted) is None:
+        record = self._members.adopted
+        if record is None:
             self._console.note(*self._first.notes)
             return Pause("", self._replanner.launch)
         try:
@@ -182,7 +188,7 @@ class Relauncher:
         wait_s = self._state.rules.wait_s
         deadline = inf
         tried = self._availability() if pause.rejected else None
-        lack = "that layout does not start"
+        obstacle = "that layout does not start"
         reason = pause.reason or "the job cannot start"
         while True:
             self._idle(0.0 if tried is None else REVIEW_S)
@@ -191,24 +197,25 @@ class Relauncher:
                 if self._releasing is not None:
                     self._wait_for(self._releasing)
             self._wait_for(_in_background(self._members.check_disks))
-            if (availability := self._availability()) != tried:
+            availability = self._availability()
+            if availability != tried:
                 if deadline < inf:
                     self._state = self._state.waited(time.monotonic())
                 names = self._names()
                 launch = self._layout(pause.launch if tried is None else None)
                 tried = availability
-                lack = self._objection(launch) or self._begin()
-                if not lack and launch is not None:
+                obstacle = self._objection(launch) or self._begin()
+                if not obstacle and launch is not None:
                     self._state = self._state.launched(None if self._guessed else names)
                     return launch
             elif not self._members.may_grow or not wait_s:
-                raise _JobEnds(1, f"{reason}; {lack}")
+                raise _JobEnds(1, f"{reason}; {obstacle}")
             elif deadline == inf:
                 deadline = time.monotonic() + wait_s
                 self._doing = "waiting for hosts"
-                self._console.note(f"{reason}; {lack}; waiting up to {wait_s:g} s for hosts; {self._last_save()}")
+                self._console.note(f"{reason}; {obstacle}; waiting up to {wait_s:g} s for hosts; {self._last_save()}")
             elif time.monotonic() >= deadline:
-                raise _JobEnds(1, f"{lack}, and no more came within --wait-for-hosts {wait_s:g}")
+                raise _JobEnds(1, f"{obstacle}, and no more came within --wait-for-hosts {wait_s:g}")
 
     def _layout(self, intended: Launch | None) -> Launch | None:
         """Return the intended layout if its hosts can work, else the best one for those that can."""
@@ -224,7 +231,8 @@ class Relauncher:
         return frozenset(member.name for member in self._hosts())
 
     def _those_left(self) -> str:
-        return f"the hosts that are left ({', '.join(each.name for each in self._hosts() if each.node.workers)})"
+        names = [member.name for member in self._hosts() if member.node.workers]
+        return f"the hosts that are left ({', '.join(names)})"
 
     def _objection(self, launch: Launch | None) -> str:
         """Return why the job may not run the planner's best layout, or ""."""
@@ -236,7 +244,8 @@ class Relauncher:
         if launch.placement.num_pipelines < self._min_replicas:
             return f"{self._those_left()} cannot hold --min-replicas {self._min_replicas} pipelines"
         try:
-            check_encryption(plan := self._process_plan(launch), plan.command)
+            plan = self._process_plan(launch)
+            check_encryption(plan, plan.command)
         except UserError as error:
             return str(error)
         return ""
@@ -247,7 +256,9 @@ class Relauncher:
         self._attempt = replace(self._attempt, number=number)
         saved = bool(self._checkpoints)
         is_ready = self._wait_for(_in_background(lambda: self._keeper.prepare(number, has_checkpoint=saved)))
-        return "" if is_ready else f"{self._those_left()} have no complete snapshot"
+        if is_ready:
+            return ""
+        return f"{self._those_left()} have no complete snapshot"
 
     @property
     def _min_replicas(self) -> int:
@@ -256,7 +267,8 @@ class Relauncher:
     def _idle(self, seconds: float) -> None:
         """Wait; raise `_JobEnds` on a signal, or if this launcher has lost its hosts."""
         with suppress(Empty):
-            if isinstance(event := self._events.get(timeout=seconds), Signalled):
+            event = self._events.get(timeout=seconds)
+            if isinstance(event, Signalled):
                 number = self._stop_on(event).number
                 raise _JobEnds(128 + number, f"ended by {signal.Signals(number).name}")
         if self._members.superseded:
@@ -307,20 +319,25 @@ class Relauncher:
 
     def _process_plan(self, launch: Launch) -> ProcessPlan:
         """Return the processes of the next attempt. Until anything is saved, the user's own layout starts afresh."""
-        first, attempt, layout = self._first, self._attempt, launch.layout
-        if launch.placement is first.placement and layout is None and self._members.adopted is None:
-            attempt = replace(attempt, first_pipelines=attempt.first_pipelines if self._has_begun else None)
+        first = self._first
+        attempt = self._attempt
+        layout = launch.layout
+        is_users_layout = launch.placement is first.placement and layout is None and self._members.adopted is None
+        if is_users_layout and not self._has_begun:
+            attempt = replace(attempt, first_pipelines=None)
         if layout is not None:
             attempt = replace(attempt, partitions=layout.partitions, microbatches=layout.microbatches)
             attempt = replace(attempt, depths=layout.depths, schedule=launch.schedule)
-        cluster, command = self._members.cluster(), with_variable_flags(first.command, first.env)
+        cluster = self._members.cluster()
+        command = with_variable_flags(first.command, first.env)
         present = {node.host for node in cluster.nodes}  # a host that has only just been lost fails the attempt
         lost = [
             Node(host=host, workers=launch.placement.size, chief=not present)
             for host in launch.placement.hosts
             if host not in present
         ]
-        cluster, env = replace(cluster, nodes=(*cluster.nodes, *lost)), {**first.env, VARIABLE: attempt.to_json()}
+        cluster = replace(cluster, nodes=(*cluster.nodes, *lost))
+        env = {**first.env, VARIABLE: attempt.to_json()}
         return plan_job(
             cluster, launch.placement, command, directory=first.directory, env=env, launching_host=self._members.here
         )
@@ -337,17 +354,30 @@ class Relauncher:
             self._console.note(f"relaunch {self._attempt.relaunches}: {reason}; {launch.describe()}")
             if self._trained is not None and self._keeper.newest is None and not self._checkpoints:
                 self._console.note("nothing is saved, so training repeats from the job's first step")
-        plan, saved = replace(self._process_plan(launch), command=self._first.command), self._progress()
+        plan = replace(self._process_plan(launch), command=self._first.command)
+        saved = self._progress()
         routes = self._members.routes()
-        routes = replace(routes, launcher={**{node.host: LOOPBACK for node in plan.all_nodes}, **routes.launcher})
+        loopbacks = {node.host: LOOPBACK for node in plan.all_nodes}  # for hosts that have only just been lost
+        routes = replace(routes, launcher={**loopbacks, **routes.launcher})
         self._replanner.begin(launch)
-        self._planning, self._proposal, self._batches_left = None, None, []
+        self._planning = None
+        self._proposal = None
+        self._batches_left = []
         self._console.add(*plan.processes)
         self._remember()
-        job = self._job = ReplannedJob(
-            plan, routes, self._console, mpirun=None, folder=directory, rules=self._faults,
-            members=self._members, observe=self._observe, review=self._review, last_save=self._last_save,
-        )  # fmt: skip
+        job = ReplannedJob(
+            plan,
+            routes,
+            self._console,
+            mpirun=None,
+            folder=directory,
+            rules=self._faults,
+            members=self._members,
+            observe=self._observe,
+            review=self._review,
+            last_save=self._last_save,
+        )
+        self._job = job
         try:
             self._doing = ""
             _forward_signals(self._signals, self._events, job.events)
@@ -368,8 +398,11 @@ class Relauncher:
 
     def _after(self, job: ReplannedJob, end: End, saved: tuple[int, int]) -> Pause | int:
         """Find out why an attempt has ended, and decide what follows. `saved` is what was saved before it."""
-        now, failure, launch = time.monotonic(), job.failure(end), self._replanner.launch
-        trained_s = min(self._attempt.trained_s + max(0.0, now - self._state.training_since), MAX_TIMEOUT_S)
+        now = time.monotonic()
+        failure = job.failure(end)
+        launch = self._replanner.launch
+        attempt_s = max(0.0, now - self._state.training_since)
+        trained_s = min(self._attempt.trained_s + attempt_s, MAX_TIMEOUT_S)
         self._attempt = replace(self._attempt, trained_s=trained_s)
         self._calibrate(job)
         self._members.check()
@@ -377,7 +410,8 @@ class Relauncher:
         host = None if failure is None else job.plan.who(failure[0].rank).host
         cause, reason = self._cause(job, end)
         new_layout = self._trained not in (None, launch)
-        self._state, decision = self._state.ended(Ending(cause, host, self._progress() != saved, new_layout), now)
+        ending = Ending(cause, host, saved=self._progress() != saved, new_layout=new_layout)
+        self._state, decision = self._state.ended(ending, now)
         if decision.step is Step.EXPEL and host not in (None, self._members.here):
             self._members.release(str(host), reason)
             return Pause(f"host {host} is sent away: {reason}")
@@ -391,22 +425,29 @@ class Relauncher:
         if failure is None:
             raise _JobEnds(1, f"{reason}; {decision.reason}")
         why = decision.reason or "the script has failed by itself, so the job ends"
-        closing = f"heturun: {why}; {self._last_save()}"
-        return job.conclude(
-            failure[0], summary=self._summary(), closing=[closing] if self._has_begun or decision.reason else ()
-        )
+        closing = []
+        if self._has_begun or decision.reason:
+            closing.append(f"heturun: {why}; {self._last_save()}")
+        return job.conclude(failure[0], summary=self._summary(), closing=closing)
 
     def _cause(self, job: ReplannedJob, end: End) -> tuple[Cause, str]:
         """Return why an attempt has ended, also in words."""
-        failure, hosts = job.failure(end), self._names()
+        failure = job.failure(end)
+        hosts = self._names()
         if job.decision is not None and failure is None:
-            return Cause.DRAINED if job.decision.step is Step.DRAIN else Cause.HOST_LOST, job.decision.reason
-        if gone := [node.host for node in job.plan.nodes if node.host not in hosts]:
-            return Cause.HOST_LOST, f"host {gone[0]} is lost" if len(gone) == 1 else f"hosts {', '.join(gone)} are lost"
+            if job.decision.step is Step.DRAIN:
+                return Cause.DRAINED, job.decision.reason
+            return Cause.HOST_LOST, job.decision.reason
+        gone = [node.host for node in job.plan.nodes if node.host not in hosts]
+        if len(gone) == 1:
+            return Cause.HOST_LOST, f"host {gone[0]} is lost"
+        if gone:
+            return Cause.HOST_LOST, f"hosts {', '.join(gone)} are lost"
         if failure is not None:
             verdict, cause = failure
-            is_mute = cause is Cause.WORKER_LOST and verdict.message is None  # its last output explains nothing
-            return cause, job.describe(verdict._replace(message="") if is_mute else verdict)
+            if cause is Cause.WORKER_LOST and verdict.message is None:  # its last output explains nothing
+                verdict = verdict._replace(message="")
+            return cause, job.describe(verdict)
         assert isinstance(end, Signalled)
         return Cause.WORKER_LOST, f"a worker has received {signal.Signals(end.number).name}"
 
@@ -428,7 +469,8 @@ class Relauncher:
 
     def _review(self, now: float) -> Decision | None:
         """Look at the hosts and the workers, and return whether to drain or to stop the attempt."""
-        job, members = self._job, self._members.alive()
+        job = self._job
+        members = self._members.alive()
         assert job is not None
         if self._members.superseded:
             return Decision(Step.STOP, SUPERSEDED)
@@ -443,14 +485,17 @@ class Relauncher:
             return None  # training has finished
         state, decision = self._state.decide(situation, now)
         if decision is not None and decision.step is not Step.PLAN:
-            self._state, self._proposal = state.draining(now, optional=False), None
+            self._state = state.draining(now, optional=False)
+            self._proposal = None
             return decision
         if job.grace.number is not None:
             return None
-        if job.grace.saves and (brought := self._keeper.brought_late()) is not None:
-            self._state = self._state.draining(now, optional=False)
-            self._proposal = None
-            return Decision(Step.DRAIN, f"a host has brought the snapshot of step {brought.step}")
+        if job.grace.saves:
+            brought = self._keeper.brought_late()
+            if brought is not None:
+                self._state = self._state.draining(now, optional=False)
+                self._proposal = None
+                return Decision(Step.DRAIN, f"a host has brought the snapshot of step {brought.step}")
         if self._planning is not None:
             return self._judge(situation.lost, now)
         self._state = state
@@ -463,20 +508,28 @@ class Relauncher:
         return None
 
     def _measure(self, job: ReplannedJob, used: frozenset[str], now: float) -> None:
-        self._measure_at, rows = now + MEASURE_S, job.statuses(now)
+        self._measure_at = now + MEASURE_S
+        rows = job.statuses(now)
         if not job.grace.saves or not any(row["updates"] for row in rows.values()):
             return
         forecast = self._replanner.forecast()
-        self._state, self._trained = self._state.training(used, now), self._replanner.launch
-        if left := [row["batches_left"] for row in rows.values() if row["batches_left"] is not None]:
+        self._state = self._state.training(used, now)
+        self._trained = self._replanner.launch
+        left = [row["batches_left"] for row in rows.values() if row["batches_left"] is not None]
+        if left:
             self._batches_left = [*self._batches_left[:1], (now, min(left))]
-        if forecast is not None and (own_s := job.compute_times(rows)):
-            ratios = {rank: forecast.slowdown(rank, own_s[rank]) / forecast.slowdowns[rank] for rank in own_s}
+        if forecast is None:
+            return
+        compute_s = job.compute_times(rows)
+        if compute_s:
+            ratios = {rank: forecast.slowdown(rank, compute_s[rank]) / forecast.slowdowns[rank] for rank in compute_s}
             self._state = self._state.measured({str(job.plan.who(rank)): ratios[rank] for rank in ratios}, now)
 
     def _calibrate(self, job: ReplannedJob) -> None:
         ratios = self._state.ratios
-        self._replanner.calibrate({each.rank: ratios[str(each)] for each in job.plan.processes if str(each) in ratios})
+        self._replanner.calibrate(
+            {process.rank: ratios[str(process)] for process in job.plan.processes if str(process) in ratios}
+        )
         self._state = self._state.planned()
 
     def _judge(self, lost: frozenset[int], now: float) -> Decision | None:
@@ -486,7 +539,8 @@ class Relauncher:
         reason, future = self._planning
         self._planning = None
         self._guessed = False
-        if (error := future.exception()) is not None:  # the job can go on without another layout
+        error = future.exception()
+        if error is not None:  # the job can go on without another layout
             self._console.note(f"{reason}; the layout stays, since planning has failed: {error!r}")
             return None
         launch, lacking_frozen = future.result()
@@ -513,39 +567,58 @@ class Relauncher:
         if len(self._batches_left) < 2:
             return inf
         (began, first), (now, left) = self._batches_left
-        return left * (now - began) / (first - left) if first > left else inf
+        batches_done = first - left
+        if batches_done <= 0:
+            return inf
+        return left * (now - began) / batches_done
 
     # --- reports
 
     def _progress(self) -> tuple[int, int]:
         """Return how far the job has ever saved: the highest step of a snapshot, and the number of checkpoints."""
-        if (newest := self._keeper.newest) is not None:
+        newest = self._keeper.newest
+        if newest is not None:
             self._highest_step = max(self._highest_step, newest.step)
         return self._highest_step, len(self._checkpoints)
 
     def _last_save(self) -> str:
-        saves = [] if (newest := self._keeper.newest) is None else [f"last snapshot: step {newest.step}"]
-        saves += [f"last checkpoint: {path}" for path in list(self._checkpoints)[-1:]]
+        saves = []
+        newest = self._keeper.newest
+        if newest is not None:
+            saves.append(f"last snapshot: step {newest.step}")
+        if self._checkpoints:
+            last_checkpoint = list(self._checkpoints)[-1]
+            saves.append(f"last checkpoint: {last_checkpoint}")
         if not saves and self._members.has_saved:
             return "run heturun join on the hosts that have its snapshots, or give --start-afresh for a new job"
         return "; ".join(saves) or "nothing is saved"
 
     def _summary(self) -> list[str]:
         kept = [] if self._keeper.newest is None else self._members.how_to_continue()
-        if not (times := self._attempt.relaunches):
+        times = self._attempt.relaunches
+        if not times:
             return kept
-        listed = "; ".join(["..."] * (times > len(self._reasons[-LISTED:])) + self._reasons[-LISTED:])
-        return [f"heturun: the job was relaunched {'once' if times == 1 else f'{times} times'}: {listed}", *kept]
+        reasons = self._reasons[-LISTED:]
+        if times > len(reasons):
+            reasons.insert(0, "...")
+        how_often = "once" if times == 1 else f"{times} times"
+        return [f"heturun: the job was relaunched {how_often}: {'; '.join(reasons)}", *kept]
 
     def _snapshot(self, seconds: float) -> JobSnapshot:
-        job, doing = self._job, self._doing
+        job = self._job
+        doing = self._doing
         if job is not None and not doing:
             return replace(job.snapshot(seconds), relaunches=self._attempt.relaunches)
         notes = tuple((time.monotonic() - when, line) for when, line in list(self._console.notes))
         return JobSnapshot(
-            command=shown(self._first.command), seconds=seconds, pipelines=(), workers=(), progress=doing, notes=notes,
+            command=shown(self._first.command),
+            seconds=seconds,
+            pipelines=(),
+            workers=(),
+            progress=doing,
+            notes=notes,
             relaunches=self._attempt.relaunches,
-        )  # fmt: skip
+        )
 
 
 def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int:
@@ -591,5 +664,6 @@ def _forward_signals(
     """Send signals to another queue, including those that wait in the old one."""
     signals.forward = new
     while not old.empty():
-        if isinstance(event := old.get(), Signalled):
+        event = old.get()
+        if isinstance(event, Signalled):
             new.put(event)

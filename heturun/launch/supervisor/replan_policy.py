@@ -21,7 +21,8 @@ from statistics import median, median_high, median_low
 from typing import NamedTuple
 
 OFF = 1.25  # a worker is off its prediction if its time is, by this factor, relative to the other workers'
-MOSTLY, LEAST_MEASUREMENTS = 0.8, 3  # the share of its recent measurements that must be off, and their least number
+MOSTLY = 0.8  # the share of its recent measurements that must be off
+LEAST_MEASUREMENTS = 3
 MIN_GAIN = 1.1
 HORIZON_S = 600.0  # a relaunch that the job does not need must repay its pause within this time
 WORKER_LOSSES = 5  # attempts in a row that may lose a worker without saving; the script may be what kills it
@@ -153,6 +154,7 @@ class ReplanState:
 
     def measured(self, times: Mapping[str, float], now: float) -> ReplanState:
         """Return the state with each worker's ratio of measured to predicted compute time since the last call."""
+        # The newest of the old measurements stays, so that those kept span the whole of `patience_s`.
         old = [entry for entry in self.times if entry[0] <= now - self.rules.patience_s]
         first = min(len(old) - 1, len(self.times) + 1 - LEAST_MEASUREMENTS)
         return replace(self, times=(*self.times[max(0, first) :], (now, times)))
@@ -167,23 +169,33 @@ class ReplanState:
         """Return the new state and what to do about a running attempt. After PLAN, call it only once that is done."""
         if situation.coordinator not in (None, *situation.hosts, *situation.leaving):
             return self, Decision(Step.STOP, f"the coordinator's host {situation.coordinator} is lost")
-        if leaving := situation.leaving & {*situation.used, situation.coordinator}:
+        leaving = situation.leaving & {*situation.used, situation.coordinator}
+        if leaving:
             step = Step.DRAIN if situation.saves or self.training_since < inf else Step.STOP
-            return self, Decision(
-                step, f"{_hosts(leaving)} leaves" if len(leaving) == 1 else f"{_hosts(leaving)} leave"
-            )
+            verb = "leaves" if len(leaving) == 1 else "leave"
+            return self, Decision(step, f"{_hosts(leaving)} {verb}")
         before = self.considered
         if now < self.training_since + self._rest_s:
-            return replace(self, considered=before and before._replace(hosts=before.hosts & situation.hosts)), None
-        if before is None:
-            reason = "the blocks have been measured"
-        elif lost := situation.lost - before.lost:
-            reason = f"pipeline {min(lost)} is lost"
-        elif joined := situation.hosts - before.hosts:
-            reason = f"{_hosts(joined)} joined"
-        else:
-            reason = self._off_speed(now)
-        return replace(self, considered=situation), Decision(Step.PLAN, reason) if reason else None
+            if before is not None:  # a host that goes and comes back meanwhile counts as having joined
+                before = before._replace(hosts=before.hosts & situation.hosts)
+            return replace(self, considered=before), None
+        reason = self._why_plan(situation, now)
+        state = replace(self, considered=situation)
+        if not reason:
+            return state, None
+        return state, Decision(Step.PLAN, reason)
+
+    def _why_plan(self, situation: Situation, now: float) -> str:
+        """Return what has changed since the last plan, or ""."""
+        if self.considered is None:
+            return "the blocks have been measured"
+        lost = situation.lost - self.considered.lost
+        if lost:
+            return f"pipeline {min(lost)} is lost"
+        joined = situation.hosts - self.considered.hosts
+        if joined:
+            return f"{_hosts(joined)} joined"
+        return self._off_speed(now)
 
     def planned(self) -> ReplanState:
         """Return the state after planning, whose predictions account for all that was measured."""
@@ -221,13 +233,13 @@ class ReplanState:
             return state, Decision(Step.END, f"{len(fruitless)} attempts in a row have ended without saving progress")
         if ending.cause in (Cause.DRAINED, Cause.HOST_LOST):
             return state, Decision(Step.RELAUNCH)
-        untried = self.training_since == inf and bool(self.proven)
-        again = ending.cause is not Cause.WORKER_LOST or fruitless[-2:] == (Cause.WORKER_LOST,) * 2
-        if untried and again and ending.host not in (None, *self.proven):
+        failed_to_start = self.training_since == inf and bool(self.proven)
+        is_repeatable = ending.cause is not Cause.WORKER_LOST or fruitless[-2:] == (Cause.WORKER_LOST,) * 2
+        if failed_to_start and is_repeatable and ending.host not in (None, *self.proven):
             return state, Decision(Step.EXPEL)
         if ending.cause is Cause.WORKER_LOST:
             return state, Decision(Step.RELAUNCH)
-        if untried and ending.new_layout:
+        if failed_to_start and ending.new_layout:
             return state, Decision(Step.REVERT)
         if ending.cause is Cause.USAGE_ERROR or self.restarts >= self.rules.max_restarts:
             return state, Decision(Step.END)
@@ -236,7 +248,8 @@ class ReplanState:
     @property
     def _rest_s(self) -> float:
         """How long an attempt trains before a relaunch that the job does not need."""
-        return self.pause_s * ((1 << max(0, self.optional - 1)) - 1)
+        doublings = max(0, self.optional - 1)
+        return self.pause_s * ((1 << doublings) - 1)
 
     def _off_speed(self, now: float) -> str:
         """Name the worker that has been furthest off its prediction throughout the last `patience_s`."""
@@ -245,14 +258,17 @@ class ReplanState:
         off = {}
         for name in self.times[-1][1]:
             factors = [_relative(times, name) for _, times in self.times]
-            sides = [each >= OFF for each in factors], [each <= 1 / OFF for each in factors]
-            if any(side[0] and side[-1] and sum(side) >= MOSTLY * len(side) for side in sides):
+            slower = [factor >= OFF for factor in factors]
+            faster = [factor <= 1 / OFF for factor in factors]
+            # It must be off in one direction at the first measurement, at the last, and at most of them.
+            if any(side[0] and side[-1] and sum(side) >= MOSTLY * len(side) for side in (slower, faster)):
                 off[name] = median(factors)
         if not off:
             return ""
-        name = max(off, key=lambda each: (round(max(off[each], 1 / off[each]), 3), off[each]))
-        how = f"{off[name]:.1f} times slower" if off[name] > 1 else f"{1 / off[name]:.1f} times faster"
-        return f"{name} is {how} than predicted"
+        name = max(off, key=lambda worker: (round(max(off[worker], 1 / off[worker]), 3), off[worker]))
+        if off[name] > 1:
+            return f"{name} is {off[name]:.1f} times slower than predicted"
+        return f"{name} is {1 / off[name]:.1f} times faster than predicted"
 
 
 def _relative(times: Mapping[str, float], name: str) -> float:
@@ -260,7 +276,8 @@ def _relative(times: Mapping[str, float], name: str) -> float:
     if name not in times:
         return 1.0
     others = [ratio for other, ratio in times.items() if other != name] or [1.0]
-    return times[name] / min(max(times[name], median_low(others)), median_high(others))
+    nearest_median = min(max(times[name], median_low(others)), median_high(others))
+    return times[name] / nearest_median
 
 
 def _hosts(names: frozenset[str]) -> str:

@@ -40,7 +40,9 @@ class ReplannedJob(Job):
         **keywords: Any,
     ) -> None:
         super().__init__(*arguments, **keywords)
-        self._observe, self._review, self._review_at = observe, review, 0.0
+        self._observe = observe
+        self._review = review
+        self._review_at = 0.0
         self._dropped: set[str] = set()
         self._computed: dict[int, tuple[int, float]] = {}  # by rank: updates, and their compute seconds
         self._describe_save = last_save
@@ -63,7 +65,7 @@ class ReplannedJob(Job):
     def statuses(self, now: float) -> dict[int, WorkerReport]:
         """Ask the workers for their status without waiting, and return their recent answers by rank."""
         replies = self.control.poller.poll(within_s=0.0)
-        return {rank: each.rows[-1] for rank, each in replies.items() if each.rows and now - each.time < SILENT_S}
+        return {rank: reply.rows[-1] for rank, reply in replies.items() if reply.rows and now - reply.time < SILENT_S}
 
     def compute_times(self, statuses: Mapping[int, WorkerReport]) -> dict[int, float]:
         """Return each rank's compute seconds per update since the last result; empty until all have made one more."""
@@ -76,20 +78,28 @@ class ReplannedJob(Job):
         if any(now[rank][0] <= before[rank][0] for rank in now):
             return {}
         self._computed |= now
-        return {rank: (now[rank][1] - before[rank][1]) / (now[rank][0] - before[rank][0]) for rank in now}
+        seconds_per_update = {}
+        for rank, (updates, seconds) in now.items():
+            updates_before, seconds_before = before[rank]
+            seconds_per_update[rank] = (seconds - seconds_before) / (updates - updates_before)
+        return seconds_per_update
 
     def failure(self, end: End) -> tuple[RootCause, Cause] | None:
         """Return the failure that has ended this attempt, if one has, and its kind."""
         if isinstance(end, TooFewPipelines):
             loss = min(reversed(self.job_state.losses), key=lambda loss: loss.secondary)
-            verdict, secondary = loss.verdict, loss.secondary
+            verdict = loss.verdict
+            secondary = loss.secondary
         elif isinstance(end, RootCause):
-            verdict, secondary = end, self.job_state.whole.primary is None
+            verdict = end
+            secondary = self.job_state.whole.primary is None
         else:
             return None
         if USER_ERROR_STATUS in (verdict.exited, self.fallback_status):
             return verdict, Cause.USAGE_ERROR
-        return verdict, Cause.WORKER_LOST if secondary or verdict.exited in (None, *KILLED) else Cause.SCRIPT_FAILED
+        if secondary or verdict.exited in (None, *KILLED):
+            return verdict, Cause.WORKER_LOST
+        return verdict, Cause.SCRIPT_FAILED
 
     @override
     def _last_save(self) -> str:
@@ -122,8 +132,11 @@ class ReplannedJob(Job):
         """Keep the real reason, unless the launcher itself was signalled: only then does the whole job end."""
         if self.signalled is not None:
             end = super()._end_grace_period(end)
-            return self.signalled if isinstance(end, Signalled) and end.number != signal.SIGINT else end
+            if isinstance(end, Signalled) and end.number != signal.SIGINT:
+                return self.signalled
+            return end
         if isinstance(end, Signalled) and self.grace.finished:
             self._until(lambda: self.job_state.closed, EXIT_S)
-            return None if self.job_state.over else end  # the request came too late, and the script has finished
+            if self.job_state.over:  # the request came too late, and the script has finished
+                return None
         return end
