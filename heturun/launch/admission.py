@@ -7,7 +7,6 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from itertools import count
 from typing import Any
 
 from heturun.host import requests
@@ -65,9 +64,11 @@ class Member:
     @staticmethod
     def of(hello: wire.ControlMessage, channel: wire.Channel) -> Member:
         """Read a service's first message; raises `KeyError`, `TypeError` or `ValueError` if it is malformed."""
-        workers, gpus = (number(hello[each], MAX_PROCESSES_PER_HOST) for each in ("workers", "gpus"))
+        workers = number(hello["workers"], MAX_PROCESSES_PER_HOST)
+        gpus = number(hello["gpus"], MAX_PROCESSES_PER_HOST)
         is_counted = gpus or not hello["starter"]  # a cluster file need not give the GPUs
-        cards, tunnel = (GpuSpec(),) * gpus if is_counted else None, hello["tunnel"] and name(hello["tunnel"])
+        cards = (GpuSpec(),) * gpus if is_counted else None
+        tunnel = hello["tunnel"] and name(hello["tunnel"])
         member = Member(
             node=Node(host=name(hello["name"]), workers=workers, cards=cards, tunnel=tunnel),
             channel=channel,
@@ -88,7 +89,8 @@ class Member:
         """Record what the host's probe has measured, if it has run."""
         if devices:
             self.speeds, self.memory = (tuple(map(float, column)) for column in zip(*devices, strict=True))
-            if len(devices) != self.node.workers or not all(0 < each < math.inf for each in self.speeds + self.memory):
+            are_valid = all(0 < value < math.inf for value in self.speeds + self.memory)
+            if len(devices) != self.node.workers or not are_valid:
                 raise ValueError(f"expected a speed and a memory size for each of {self.node.workers} workers")
 
 
@@ -98,8 +100,10 @@ def is_loopback(ip: str) -> bool:
 
 def public_ip(member: Member, members: Collection[Member]) -> str:
     """Return where the `members` reach one of them: for the launcher's own host, where the others have dialled it."""
-    dialled = (each.launcher_ip for each in members if not is_loopback(each.launcher_ip))
-    return next(dialled, member.ip) if is_loopback(member.ip) else member.ip
+    if not is_loopback(member.ip):
+        return member.ip
+    dialled = (other.launcher_ip for other in members if not is_loopback(other.launcher_ip))
+    return next(dialled, member.ip)
 
 
 def public_address(member: Member, members: Collection[Member]) -> str:
@@ -113,7 +117,12 @@ def free_name(wanted: str, hostname: str, taken: Collection[str]) -> str:
     ('w1', 'w1-3', 'w0')
     """
     base = hostname if wanted == LOCAL else wanted
-    return next(each for each in (base if at == 1 else f"{base}-{at}" for at in count(1)) if each not in taken)
+    candidate = base
+    suffix = 1
+    while candidate in taken:
+        suffix += 1
+        candidate = f"{base}-{suffix}"
+    return candidate
 
 
 def why_other_job(member: Member, job: StoredJob, digest: str) -> str | None:
@@ -142,7 +151,9 @@ def why_unreachable(newcomer: Member, members: Sequence[Member], key: bytes) -> 
         address = public_address(target, everybody)
         message = {"type": "reach", "address": address, "id": target.id}
         problem = requests.call(source.address, key, message, timeout_s=REACH_S)["problem"]
-        return problem and f"{source.name} cannot reach {target.name} at {address} ({problem}); {remedy}"
+        if not problem:
+            return None
+        return f"{source.name} cannot reach {target.name} at {address} ({problem}); {remedy}"
 
     def check(member: Member) -> str | None:
         try:

@@ -47,7 +47,8 @@ ADOPTION_STEP = 10_000  # an adopting launcher adds 1 to 2 times this, so two of
 REDIAL_S = 5.0  # for the members of a lost launcher to dial, if this host knows nothing of them
 ADOPT_S = 15.0  # for the members that have answered a new launcher to dial it
 MAX_ABSENT = 32  # former members that stay in the stored list
-RETRY_S, AFTER_LEAVING_S = 15.0, 300.0  # before a host of the cluster file is started again
+RETRY_S = 15.0  # before a host of the cluster file is started again
+AFTER_LEAVING_S = 300.0  # the same, if it has asked to leave
 
 
 class Members:
@@ -78,13 +79,17 @@ class Members:
         note: Callable[[str], object],
         afresh: bool = False,
     ) -> None:
-        self._plan, self._key_file, self._timeout_s, self._note = plan, key_file, timeout_s, note
+        self._plan = plan
+        self._key_file = key_file
+        self._timeout_s = timeout_s
+        self._note = note
         local = [node for node in plan.cluster.nodes if hosts.is_here(node.host, node.address)]
         self._own = local[0] if local else Node(host=hosts.LOCAL)
         self._nodes = {node.host: node for node in (self._own, *plan.cluster.nodes)}
         self._local_only = listen is None and len(local) == len(plan.cluster.nodes)
         self._had_key = key_file is not None and os.path.lexists(key_file)
-        self._key, self._name = secrets.token_bytes(KEY_BYTES), secrets.token_hex(8)
+        self._key = secrets.token_bytes(KEY_BYTES)
+        self._name = secrets.token_hex(8)
         if key_file is not None and self._had_key:
             self._key = read_key(key_file, remedy="give the name of a new file, and heturun creates a key")
         self._digest = stored_job.key_digest(self._key)
@@ -95,7 +100,8 @@ class Members:
             listener = wire.listen(local_only=self._local_only, port=listen or 0)
         except OSError as error:
             raise UserError(f"--listen {listen}: {os.strerror(error.errno or 0)}; give another port") from None
-        self._port, self._pending = int(listener.getsockname()[1]), PendingConnections(listener)
+        self._port = int(listener.getsockname()[1])
+        self._pending = PendingConnections(listener)
         self._starter = ServiceStarter(
             plan,
             self._key,
@@ -105,13 +111,17 @@ class Members:
             identity=identity,
             resident=listen is not None,
         )
-        self._version, self._changed, self._admitting = version_info(), threading.Condition(), threading.Lock()
+        self._version = version_info()
+        self._changed = threading.Condition()
+        self._admitting = threading.Lock()
         self._members: dict[str, Member] = {}
         self._connected: set[Member] = set()  # also those that are not admitted yet
         self._job: StoredJob | None = None  # None until it is known whether an earlier job is continued
         self._failures: dict[str, str] = {}  # why the service of a cluster's host has ended
         self._pauses: dict[str, float | None] = {}  # before a released host is started again; None: never
-        self._has_begun = self._closed = self._is_open = False
+        self._has_begun = False
+        self._closed = False
+        self._is_open = False
         self.on_change: Callable[[], object] = lambda: None
         self.adopted: Mapping[str, Any] | None = None
         self.superseded = False
@@ -152,8 +162,10 @@ class Members:
             self._note(f"{failure.partition('; ')[0]}; going on without it")
         if self._job is None:
             self._begin_job()
-        if self._afresh and (abandoned := self._recorded()) is not None:
-            self._remove_record(abandoned)
+        if self._afresh:
+            abandoned = self._recorded()
+            if abandoned is not None:
+                self._remove_record(abandoned)
         self._is_open = True
         self._announce(is_new=is_new)
 
@@ -235,7 +247,7 @@ class Members:
 
         Returns where its state directory is. Nothing is ended if another such directory `is_free`.
         """
-        local = [each for each in self.alive() if is_loopback(each.ip) or each.ip == each.launcher_ip]
+        local = [member for member in self.alive() if is_loopback(member.ip) or member.ip == member.launcher_ip]
         started = [member for member in local if member.starter]
         if not local or not self._own.workers or (is_free and not started):
             return None
@@ -271,7 +283,8 @@ class Members:
         ended = [member for member in connected if self._ends_with_launcher(member)]
         for member in ended:
             self._end(member, 0 if self.finished else 1, text)
-        self._until(lambda: self._connected.isdisjoint(each for each in ended if each.name in self._nodes), 2 * EXIT_S)
+        of_cluster = [member for member in ended if member.name in self._nodes]
+        self._until(lambda: self._connected.isdisjoint(of_cluster), 2 * EXIT_S)
         for member in connected:
             member.channel.close()
         if not self.superseded:
@@ -368,7 +381,8 @@ class Members:
             try:
                 self.ask(member.name, {"type": "ping"}, timeout_s=timeout_s)
             except OSError as error:
-                self.superseded |= isinstance(error, requests.Superseded)
+                if isinstance(error, requests.Superseded):
+                    self.superseded = True
                 member.channel.close()
                 self._drop(member)
 
@@ -388,12 +402,19 @@ class Members:
 
     def release(self, host: str, reason: str | None = None) -> None:
         """Let a leaving host exit, or with a `reason` send one away for good."""
-        if (member := self._members.get(host)) is not None:
-            self._pauses[host] = None if reason else AFTER_LEAVING_S
-            self._end(member, 1 if reason else 0, f"sent away: {reason}" if reason else "this host has left the job")
+        member = self._members.get(host)
+        if member is None:
+            return
+        if reason:
+            self._pauses[host] = None
+            self._end(member, 1, f"sent away: {reason}")
+        else:
+            self._pauses[host] = AFTER_LEAVING_S
+            self._end(member, 0, "this host has left the job")
 
     def _member(self, host: str) -> Member:
-        if (member := self._members.get(host)) is None:
+        member = self._members.get(host)
+        if member is None:
             raise ConnectionError(f"{host} has left the job")
         return member
 
@@ -461,8 +482,8 @@ class Members:
         with self._changed:
             if self._job is not None:
                 present = [self.address(host) for host in self._members]
-                hosts_now = {wire.split_address(each)[0] for each in present}
-                absent = [each for each in self._job.members if wire.split_address(each)[0] not in hosts_now]
+                hosts_now = {wire.split_address(address)[0] for address in present}
+                absent = [address for address in self._job.members if wire.split_address(address)[0] not in hosts_now]
                 members = (*present, *absent[:MAX_ABSENT])
                 self._job = replace(self._job, port=self._port, members=members, **changes)
                 self._write_record(self._job)
@@ -473,18 +494,21 @@ class Members:
 
     def routes(self) -> Routes:
         """Return which members are this machine, and the launcher's address as seen from each."""
-        towards = {each.name: LOOPBACK if is_loopback(each.launcher_ip) else each.launcher_ip for each in self.alive()}
+        towards = {
+            member.name: LOOPBACK if is_loopback(member.launcher_ip) else member.launcher_ip for member in self.alive()
+        }
         return Routes(frozenset(host for host, ip in towards.items() if ip == LOOPBACK), towards, None, None)
 
     def launch(self, launch: LaunchCommand, plan: ProcessPlan, routes: Routes, port: int, key: bytes) -> HostedAgent:
         """Have a member start the agent of `launch`, for the control server with this port and key."""
-        host, members = plan.who(launch.ranks[0]).host, self.alive()
-        member = next((each for each in members if each.name == host), None)
-        shape, reference = JobShape.of(plan), None if self._job is None else self._job.reference
+        host = plan.who(launch.ranks[0]).host
+        members = self.alive()
+        member = next((candidate for candidate in members if candidate.name == host), None)
+        shape = JobShape.of(plan)
+        reference = None if self._job is None else self._job.reference
         if reference is not None and shape.layout.partitions:  # a joined host's command need not give --pipeline
-            shape = replace(
-                shape, layout=replace(shape.layout, schedule=shape.layout.schedule or reference["schedule"])
-            )
+            schedule = shape.layout.schedule or reference["schedule"]
+            shape = replace(shape, layout=replace(shape.layout, schedule=schedule))
         assignment = Assignment(
             attempt=self.attempt,
             shape=shape,
@@ -506,18 +530,22 @@ class Members:
 
     def _serve(self, channel: wire.Channel) -> None:
         with closing(channel), suppress(OSError):  # the host has gone
-            hello, peer = channel.receive(), channel.peer_address
+            hello = channel.receive()
+            peer = channel.peer_address
+            if hello is None:
+                return
             try:
-                problem = None if hello is None else self._serve_host(hello, channel)
+                problem = self._serve_host(hello, channel)
             except (KeyError, TypeError, ValueError) as error:
                 problem = f"it sent a malformed message: {error!r:.200}"
-            if hello is not None and problem is not None:
+            if problem is not None:
                 self._note(f"refused {hello.get('host')!s:.80} ({peer}): {problem}")
                 channel.send({"type": "refused", "reason": problem})
 
     def _serve_host(self, hello: wire.ControlMessage, channel: wire.Channel) -> str | None:
         """Admit a host and follow it until it is gone, or return why it is refused."""
-        if (mismatch := VersionChecker(self._version).mismatch({**hello, "type": "agent"})) is not None:
+        mismatch = VersionChecker(self._version).mismatch({**hello, "type": "agent"})
+        if mismatch is not None:
             return mismatch
         member = Member.of(hello, channel)
         with self._changed:
@@ -525,11 +553,16 @@ class Members:
             self._changed.notify_all()
         try:
             problem = self._admit(member, name(hello["host"]))
-            while problem is None and not self.superseded and (message := channel.receive()) is not None:
+            while problem is None and not self.superseded:
+                message = channel.receive()
+                if message is None:
+                    break
                 if message["type"] == "warning":
                     self._note(f"warning: host {member.name}: {message['text']!s:.500}")
-                member.leaving |= message["type"] == "leaving"
-                self.superseded |= message["type"] == "superseded" and self._has_begun
+                elif message["type"] == "leaving":
+                    member.leaving = True
+                elif message["type"] == "superseded" and self._has_begun:
+                    self.superseded = True
                 self.on_change()
             return problem
         finally:
@@ -545,7 +578,8 @@ class Members:
         assert self._job is not None
         if member.was_admitted and member.stored is not None and member.stored.run == self._job.run:
             return self._add(member, hostname)
-        if other_job := admission.why_other_job(member, self._job, self._digest):
+        other_job = admission.why_other_job(member, self._job, self._digest)
+        if other_job:
             return other_job
         if member.starter:
             return "an earlier launcher has started its service, for another job"
@@ -554,10 +588,13 @@ class Members:
         problem = admission.why_unreachable(member, self.alive(), self._key)
         problem = problem or admission.why_different(member, self._job.reference)
         with self._admitting:  # others may have joined meanwhile
-            return problem or admission.why_unreachable(member, self.alive(), self._key) or self._add(member, hostname)
+            problem = problem or admission.why_unreachable(member, self.alive(), self._key)
+            if problem:
+                return problem
+            return self._add(member, hostname)
 
     def _add(self, member: Member, hostname: str) -> str | None:
-        for stale in [each for each in self.alive() if each.id == member.id]:
+        for stale in [other for other in self.alive() if other.id == member.id]:
             stale.channel.close()
             self._drop(stale)
         with self._changed:
@@ -566,8 +603,10 @@ class Members:
             host = member.name
             job = self._job
             stored = member.stored
-            if job is not None and (other_job := admission.why_other_job(member, job, self._digest)):
-                return other_job
+            if job is not None:
+                other_job = admission.why_other_job(member, job, self._digest)
+                if other_job:
+                    return other_job
             if member.starter != self._name:
                 host = admission.free_name(host, hostname, {self._own.host, *self._members})
             elif host in self._members:
@@ -576,7 +615,8 @@ class Members:
             member.node = replace(node, host=host, workers=member.node.workers)
             if job is not None and stored is not None and stored.run == job.run and stored.attempt > job.attempt:
                 self.superseded = self._has_begun
-                self._job = job if self._has_begun else replace(job, attempt=_outranking(stored.attempt))
+                if not self._has_begun:
+                    self._job = replace(job, attempt=_outranking(stored.attempt))
             if not self.superseded:
                 self._members[host] = member
                 self._update(saved=self.has_saved or member.saved_step is not None)

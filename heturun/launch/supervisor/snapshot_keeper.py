@@ -22,7 +22,8 @@ from pipeline.cluster.snapshots.plan import Copy, Inventories, Inventory, Snapsh
 from pipeline.cluster.snapshots.store import FINISHED, WAS_SAFE
 
 T = TypeVar("T")
-ROUND_S, PER_HOST_S = 0.3, 0.03  # the least time between two looks at the inventories
+ROUND_S = 0.3  # the least time between two looks at the inventories
+PER_HOST_S = 0.03  # the same per host, for jobs with many
 ANSWER_S = 15.0
 WORK_S = 3600.0  # for a host to fetch or verify a part
 
@@ -116,7 +117,8 @@ class SnapshotKeeper:
 
     def _complete_resumed(self, inventories: Inventories) -> None:
         """Make whole copies of the parts that workers have fetched: they take only their own stage's frozen weights."""
-        if (snapshot := self._resumed) is None or snapshot != self.newest:
+        snapshot = self._resumed
+        if snapshot is None or snapshot != self.newest:
             return
         held = {Copy(snapshot, part, host) for host in inventories for part in inventories[host].get(snapshot, ())}
         _in_parallel(partial(self._make, inventories), list(held - self._completed))
@@ -145,15 +147,19 @@ class SnapshotKeeper:
             False, without doing so, if none is left, hosts that are gone may have the missing parts, and the job has
             no checkpoint to resume in its place.
         """
-        inventories, verified = self._inventories(), set[SnapshotId]()
-        while (newest := self._to_resume(inventories)) is not None and newest not in verified:
+        inventories = self._inventories()
+        verified: set[SnapshotId] = set()
+        newest = self._to_resume(inventories)
+        while newest is not None and newest not in verified:
             verified.add(newest)
             self._ask_all(inventories, VERIFY, newest)
-            inventories = self._inventories()
+            inventories = self._inventories()  # now without the damaged parts
+            newest = self._to_resume(inventories)
         if newest is None and not has_checkpoint and self._may_return():
             return False
         known = {snapshot for held in inventories.values() for snapshot in held}
-        if (lost := max(known, default=None)) is not None and lost not in plan.complete(inventories):
+        lost = max(known, default=None)
+        if lost is not None and lost not in plan.complete(inventories):
             instead = "no other is complete" if newest is None else f"using that of step {newest.step}"
             self._note(f"the snapshot of step {lost.step} is incomplete or damaged; {instead}")
         self._resumed = newest
@@ -177,22 +183,29 @@ class SnapshotKeeper:
         return any(reply.get(mark) for reply in self._ask_all(self._alive(), INVENTORY).values())
 
     def _inventories(self) -> dict[str, Inventory]:
-        found: dict[str, Inventory] = {}
+        inventories: dict[str, Inventory] = {}
         for host, reply in self._ask_all(self._alive(), INVENTORY, None, **{WAS_SAFE: self._was_safe}).items():
             with suppress(AttributeError, KeyError, TypeError, ValueError):  # no inventory, so it counts as silent
-                found[host] = {SnapshotId.parse(name): set(parts) for name, parts in reply["held"].items()}
-        self._last_seen |= found
-        self.newest = self._to_resume(found)
-        self._was_safe = self._was_safe or bool(plan.safe(found))
-        return found
+                inventories[host] = {SnapshotId.parse(name): set(parts) for name, parts in reply["held"].items()}
+        self._last_seen |= inventories
+        self.newest = self._to_resume(inventories)
+        self._was_safe = self._was_safe or bool(plan.safe(inventories))
+        return inventories
 
     def _copy(self, inventories: Inventories, times: int) -> None:
         """Make the copies that the newest snapshot in need of any lacks; where one fails, try the other hosts."""
-        leaving, failed = [member.name for member in self._hosts.alive() if member.leaving], set[Copy]()
+        leaving = [member.name for member in self._hosts.alive() if member.leaving]
+        failed = set[Copy]()
         planned = plan.copies(inventories, leaving, times=times)
-        snapshot = planned[0].snapshot if planned else None
-        while planned := [each for each in planned if each.snapshot == snapshot]:
-            if all(_in_parallel(partial(self._make, inventories), planned)):
+        if not planned:
+            return
+        snapshot = planned[0].snapshot
+        while True:
+            planned = [copy for copy in planned if copy.snapshot == snapshot]
+            if not planned:
+                return
+            succeeded = _in_parallel(partial(self._make, inventories), planned)
+            if all(succeeded):
                 return
             failed.update(planned)
             inventories = self._inventories()
@@ -216,11 +229,11 @@ class SnapshotKeeper:
         return [member.name for member in self._hosts.alive()]
 
     def _addresses(self, hosts: Iterable[str]) -> list[str]:
-        found = []
+        addresses = []
         for host in hosts:
             with suppress(OSError):  # it is gone
-                found.append(self._hosts.address(host))
-        return found
+                addresses.append(self._hosts.address(host))
+        return addresses
 
     def _ask_all(
         self, hosts: Iterable[str], kind: str, snapshot: SnapshotId | None = None, **fields: Any
@@ -237,10 +250,12 @@ class SnapshotKeeper:
 
     def _ask(self, host: str, message: ControlMessage) -> ControlMessage:
         deadline = monotonic() + WORK_S
-        while (reply := self._hosts.ask(host, message, timeout_s=ANSWER_S)).get("busy"):
+        while True:
+            reply = self._hosts.ask(host, message, timeout_s=ANSWER_S)
+            if not reply.get("busy"):
+                return reply
             if self._closed.is_set() or monotonic() > deadline:
                 raise TimeoutError(f"{host} has not finished within {WORK_S:g} s")
-        return reply
 
 
 def _in_parallel(act: Callable[[Any], T], items: Sequence[Any]) -> list[T]:
