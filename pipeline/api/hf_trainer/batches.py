@@ -12,6 +12,7 @@ and the weighted sum of the micro-batches' losses then equals the batch's loss i
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
@@ -44,12 +45,14 @@ class KeepingCollator:
         if not isinstance(batch, Mapping):
             return batch
         rows = Rows(dict(batch)).samples(len(samples))
-        return batch if rows is not None and rows.divisible else {**batch, SAMPLES: _Samples(copies)}
+        if rows is not None and rows.divisible:
+            return batch
+        return {**batch, SAMPLES: _Samples(copies)}
 
 
 def _copies(samples: Sequence[Any]) -> list[Any]:
     """Return samples that a collator may remove keys from."""
-    return [dict(each) if isinstance(each, Mapping) else each for each in samples]
+    return [dict(sample) if isinstance(sample, Mapping) else sample for sample in samples]
 
 
 class GlobalBatch:
@@ -61,11 +64,17 @@ class GlobalBatch:
     """
 
     def __init__(self, inputs: Mapping[str, Any], collate: Callable[[Any], Any], prepare: Callable[[Any], Any]) -> None:
-        self._kept, self._collate, self._prepare = inputs.get(SAMPLES), collate, prepare
+        self._kept = inputs.get(SAMPLES)
+        self._collate = collate
+        self._prepare = prepare
         self.inputs = dict(prepare({key: value for key, value in inputs.items() if key != SAMPLES}))
-        rows = Rows(self.inputs).samples() if self._kept is None else None
-        self.size = len(self._kept.samples) if self._kept is not None else 1 if rows is None else rows.size
-        self.is_divisible = self._kept is not None or (rows is not None and rows.divisible)
+        if self._kept is not None:
+            self.size = len(self._kept.samples)
+            self.is_divisible = True
+        else:
+            rows = Rows(self.inputs).samples()
+            self.size = 1 if rows is None else rows.size
+            self.is_divisible = rows is not None and rows.divisible
 
     def part(self, rows: Sequence[int]) -> dict[str, Any]:
         """Return the batch of these samples; after the last comes the first again."""
@@ -74,7 +83,8 @@ class GlobalBatch:
         indices = [row % self.size for row in rows]
         if self._kept is None:
             return dict(Rows(self.inputs).select(self.size, indices))
-        return dict(self._prepare(self._collate(_copies([self._kept.samples[index] for index in indices]))))
+        samples = _copies([self._kept.samples[index] for index in indices])
+        return dict(self._prepare(self._collate(samples)))
 
     def subset(self, rows: Sequence[int]) -> GlobalBatch:
         """Return these samples as a batch that can be divided further."""
@@ -100,8 +110,12 @@ class GlobalBatch:
 
     def example(self, count: Count | None) -> dict[str, Any]:
         """Return two or three samples to cut the model on, with something to count if possible."""
-        pairs = shares(range(self.size), [1] * (self.size // 2)) if self.is_divisible and self.size > 1 else []
-        return next((part for part in map(self.part, pairs) if count is None or count(part)), self.inputs)
+        if self.is_divisible and self.size > 1:
+            for rows in shares(range(self.size), [1] * (self.size // 2)):
+                part = self.part(rows)
+                if count is None or count(part):
+                    return part
+        return self.inputs
 
 
 def shares(rows: range, sizes: Sequence[int]) -> list[range]:
@@ -110,7 +124,7 @@ def shares(rows: range, sizes: Sequence[int]) -> list[range]:
     >>> shares(range(8), [6, 2]), shares(range(3), [4, 0, 4])
     ([range(0, 6), range(6, 8)], [range(0, 2), range(2, 2), range(2, 3)])
     """
-    ends = [-(-len(rows) * end // sum(sizes)) for end in accumulate(sizes, initial=0)]
+    ends = [math.ceil(len(rows) * end / sum(sizes)) for end in accumulate(sizes, initial=0)]
     return [rows[start:stop] for start, stop in pairwise(ends)]
 
 
@@ -176,7 +190,9 @@ class Division:
 
     def weight(self, part: Mapping[str, Any], whole: Mapping[str, Any], of_samples: float) -> float:
         """Return the fraction of a batch's loss that a part with this fraction of its samples stands for."""
-        return of_samples if self.count is None else float(self.count(part)) / (float(self.count(whole)) or 1.0)
+        if self.count is None:
+            return of_samples
+        return float(self.count(part)) / (float(self.count(whole)) or 1.0)
 
     def is_even(self, batch: GlobalBatch) -> bool:
         """Whether all samples of a batch have the same weight."""

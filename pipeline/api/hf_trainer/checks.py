@@ -83,7 +83,7 @@ _FROM_ARGUMENTS = {  # option of heturun -> the argument that takes its place
 
 def check_transformers() -> None:
     """Raise `UserError` unless the installed Trainer has the methods that are relied on, and still calls them."""
-    methods = [inspect.unwrap(each) for each in vars(transformers.Trainer).values() if inspect.isfunction(each)]
+    methods = [inspect.unwrap(member) for member in vars(transformers.Trainer).values() if inspect.isfunction(member)]
     called = {name for method in methods for name in method.__code__.co_names}
     for name, parameters in RELIED_ON.items():
         method = getattr(transformers.Trainer, name, None)
@@ -96,28 +96,34 @@ def check_transformers() -> None:
 
 def _takes(method: Any, expected: list[str]) -> bool:
     """Whether a method has these parameters. After others, "..." stands for optional ones; alone, for any."""
-    found = list(inspect.signature(method).parameters.values())[1:]
-    if expected[-1:] == ["..."]:
-        expected = expected[:-1]
-        required = [
-            each for each in found[len(expected) :] if each.default is each.empty and each.kind != each.VAR_KEYWORD
-        ]
-        found = found[: len(expected)] + (required if expected else [])
-    return [each.name for each in found] == expected
+    parameters = list(inspect.signature(method).parameters.values())[1:]
+    names = [parameter.name for parameter in parameters]
+    if expected[-1:] != ["..."]:
+        return names == expected
+    leading = expected[:-1]
+    if not leading:
+        return True
+    for parameter in parameters[len(leading) :]:
+        if parameter.default is parameter.empty and parameter.kind != parameter.VAR_KEYWORD:
+            return False
+    return names[: len(leading)] == leading
 
 
 def check_class(kind: type, adapter: type) -> None:
     """Raise `UserError` if a subclass of Trainer trains in a way that would bypass the methods of `adapter`."""
-    own = [each for each in kind.__mro__ if each not in adapter.__mro__]
+    subclasses = [base for base in kind.__mro__ if base not in adapter.__mro__]
     remedy = "put the change into compute_loss, or train with transformers' own class"
-    of_trl = [each.__name__ for each in own if each.__module__.startswith("trl.") and "__init__" in vars(each)]
+    of_trl = [base.__name__ for base in subclasses if base.__module__.startswith("trl.") and "__init__" in vars(base)]
     if of_trl and not of_trl[0].startswith("_") and of_trl[0] not in TRL_TRAINERS:
         raise UserError(
             f"TRL's {of_trl[0]} is not supported: it generates, or runs further models, in a training step of its own, "
             f"which the pipeline would bypass; of TRL's trainers, {', '.join(TRL_TRAINERS)} work"
         )
-    for base, name in ((base, name) for base in own for name in MUST_CALL_SUPER if name in vars(base)):
-        used = getattr(getattr(inspect.unwrap(vars(base)[name]), "__code__", None), "co_names", (name,))
+    overrides = [(base, name) for base in subclasses for name in MUST_CALL_SUPER if name in vars(base)]
+    for base, name in overrides:
+        method = inspect.unwrap(vars(base)[name])
+        code = getattr(method, "__code__", None)
+        used = getattr(code, "co_names", (name,))  # a method without code to inspect is accepted
         if name not in used or {"backward", "grad"} & set(used):
             how = "uses the gradients" if name in used else f"does not call super().{name}"
             raise UserError(f"{base.__name__}.{name} {how}, and the pipeline makes the whole step at once; {remedy}")
@@ -141,7 +147,8 @@ def check_arguments(args: Any) -> None:
     for name, why in _NOT_WITH_REPLAN.items():
         if getattr(args, name, None) and current_attempt(os.environ) is not None:
             problems.append((f"{name}=True with --replan", why))
-    for what, why in problems:
+    if problems:
+        what, why = problems[0]
         raise UserError(f"{what:.80} does not work with heturun.Trainer: {why}; leave it out")
 
 
@@ -154,7 +161,9 @@ def check_options(options: Options) -> None:
             f"{selecting_option(synchroniser)}: {what} does not work with heturun.Trainer, whose loop has all "
             "pipelines make the same steps; choose all-reduce or --local-sgd, or use heturun.fit"
         )
-    for name in _FROM_ARGUMENTS.keys() & options.flags.keys():
+    without_effect = _FROM_ARGUMENTS.keys() & options.flags.keys()
+    if without_effect:
+        name = next(iter(without_effect))
         raise UserError(f"{option(name)} has no effect on heturun.Trainer; set the argument {_FROM_ARGUMENTS[name]}")
 
 

@@ -151,7 +151,10 @@ def _samples_of(dataset: Any) -> Iterator[Any]:
 
 def _as_tensor(value: Any) -> Any:
     """Return the bytes of an array or an image, and any other value as it is."""
-    if hasattr(type(value), "__array_interface__") and (array := np.asarray(value)).dtype.kind in "biuf":
+    if not hasattr(type(value), "__array_interface__"):
+        return value
+    array = np.asarray(value)
+    if array.dtype.kind in "biuf":
         return torch.from_numpy(np.frombuffer(array.tobytes(), dtype=np.uint8).copy())
     return value
 
@@ -188,7 +191,8 @@ def _share_of_table(dataset: Any) -> dict[str, Any] | None:
     table = dataset.data
     if getattr(dataset, "_indices", None) is not None:
         table = dataset._indices
-        if strided := _share_of_rows(by, table.column(0)[:STRIDED_INDICES].to_pylist()):
+        strided = _share_of_rows(by, table.column(0)[:STRIDED_INDICES].to_pylist())
+        if strided:
             return strided
     slices = [arguments for name, arguments, _ in getattr(table, "replays", ()) if name == "slice"]
     first_row = slices[-1][0] if slices else table.column(0).chunk(0).offset
