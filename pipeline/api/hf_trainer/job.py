@@ -68,7 +68,7 @@ class TrainerJob(Pipeline):
     _running: ClassVar[list[TrainerJob]] = []  # a process has one process group, and so one running job
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, loss: TrainerLoss, world: World, args: Any) -> None:
-        if any(isinstance(each, Released) for each in model.parameters()):
+        if any(isinstance(parameter, Released) for parameter in model.parameters()):
             raise UserError(
                 "an earlier Trainer has split this model into stages; keep using that one, or call its save_model and "
                 "load the model from there"
@@ -159,13 +159,13 @@ class TrainerJob(Pipeline):
     def _data_of(self, batch: GlobalBatch, count: Count | None, count_items: Callable[[Any], Any]) -> UserData:
         """Return the example to cut the model on, and real micro-batches of any size to measure it with."""
 
-        def of(inputs: Mapping[str, Any]) -> dict[str, Any]:
+        def as_microbatch(inputs: Mapping[str, Any]) -> dict[str, Any]:
             items = count_items(inputs)
             return microbatch(inputs, items=None if items is None else max(1.0, float(items)))
 
-        data = prepare_own_batches(self.model, [of(batch.example(count))], loss=self.loss, count=self._count)
+        data = prepare_own_batches(self.model, [as_microbatch(batch.example(count))], loss=self.loss, count=self._count)
         samples = data.batches.with_samples(
-            lambda size: of(batch.part(range(size if batch.is_divisible else batch.size)))
+            lambda size: as_microbatch(batch.part(range(size if batch.is_divisible else batch.size)))
         )
         return replace(data, batches=samples)
 
@@ -198,8 +198,10 @@ class TrainerJob(Pipeline):
         summary = StepSummary(*self._combine(report, partial(summarise, trl_metrics=self.loss.trl_metrics)))
         self.live = summary.live
         self._record(summary)
-        if summary.batches_differ and not self.data_differ and (problem := self._judge(data).refusal):
-            self._warn_once(problem)  # a refusal now would lose the steps so far
+        if summary.batches_differ and not self.data_differ:
+            problem = self._judge(data).refusal
+            if problem:
+                self._warn_once(problem)  # a refusal now would lose the steps so far
         return summary.loss
 
     def _own_parts(self, step: Step) -> list[Part]:
@@ -274,8 +276,10 @@ class TrainerJob(Pipeline):
         self._verdict = None
         if self.world.size > 1:
             first_batch = digest(step.batches[0].inputs)
-            if not self._is_alike([first_batch, data.describe_loop()]) and (problem := self._judge(data).refusal):
-                raise UserError(problem)
+            if not self._is_alike([first_batch, data.describe_loop()]):
+                problem = self._judge(data).refusal
+                if problem:
+                    raise UserError(problem)
         self._compared_data = data
 
     def _judge(self, data: TrainingData) -> Verdict:
@@ -316,7 +320,8 @@ class TrainerJob(Pipeline):
     @contextmanager
     def showing_gradients(self) -> Iterator[None]:
         """Let the body read the last update's gradients, or refuse it when it tries. Trainer's loop clears them."""
-        if (why := self._why_no_gradients()) is not None:
+        why = self._why_no_gradients()
+        if why is not None:
             with gradients.refusing_reads(self.model, "a callback's on_optimizer_step", why):
                 yield
             return
@@ -371,13 +376,12 @@ class TrainerJob(Pipeline):
         """Return what any rank wishes, and what follows from the signals that ranks have received; also a barrier."""
         with self._call():
             self._rank.agree("step")
-            own = {name: 1.0 for name, is_wished in wishes.items() if is_wished}
-            total = self._add_up(
-                own | signal_votes(current_watch(), self.world, elastic=self._rank.trainer.collectives.is_elastic)
-            )
-        return total.keys() & wishes.keys(), decide(
-            total, live=len(self.live), min_replicas=self.settings.min_replicas or 1
-        )
+            votes = {name: 1.0 for name, is_wished in wishes.items() if is_wished}
+            votes |= signal_votes(current_watch(), self.world, elastic=self._rank.trainer.collectives.is_elastic)
+            total = self._add_up(votes)
+        wished = total.keys() & wishes.keys()
+        decision = decide(total, live=len(self.live), min_replicas=self.settings.min_replicas or 1)
+        return wished, decision
 
     def main_metrics(self, metrics: Any) -> dict[str, Any]:
         """Return those of the main rank's metrics that can be sent; on that rank itself, none."""
@@ -423,9 +427,10 @@ class TrainerJob(Pipeline):
             Preempted: it is.
         """
         if not decision.whole_job and self.pipeline not in decision.leaving:
-            self.live = [each for each in self.live if each not in decision.leaving]
+            self.live = [pipeline for pipeline in self.live if pipeline not in decision.leaving]
             return
-        if self.is_main if decision.whole_job else self.stage == 0:
+        announces = self.is_main if decision.whole_job else self.stage == 0
+        if announces:
             who = current_watch().announcement(decision.number, None if decision.whole_job else self.pipeline)
             with logging_rank(0):
                 logger.warning(f"{who} after {step} steps", extra=STDOUT)
@@ -468,8 +473,12 @@ class TrainerJob(Pipeline):
 
     def _with_methods(self, methods: Mapping[str, Any]) -> AbstractContextManager[None]:
         """Replace those of these methods that the model has; each gets the model's own as its first argument."""
-        own = {name: getattr(self.model, name) for name in methods if hasattr(self.model, name)}
-        return replaced(self.model, **{name: wraps(each)(partial(methods[name], each)) for name, each in own.items()})
+        replacements: dict[str, Any] = {}
+        for name, method in methods.items():
+            if hasattr(self.model, name):
+                original = getattr(self.model, name)
+                replacements[name] = wraps(original)(partial(method, original))
+        return replaced(self.model, **replacements)
 
     def evaluating(self) -> AbstractContextManager[None]:
         """Return the context of an evaluation, in which a whole model also runs in the precision of training."""
@@ -492,7 +501,8 @@ class TrainerJob(Pipeline):
             return self.generate(*args, **kwargs)
 
     def _save_pretrained(self, _: object, /, save_directory: Any, is_main_process: bool = True, **options: Any) -> None:
-        if given := [name for name, value in options.items() if value is not None and name != "safe_serialization"]:
+        given = [name for name, value in options.items() if value is not None and name != "safe_serialization"]
+        if given:
             raise UserError(f"save_pretrained({given[0]}=) of a model that is split into stages; leave it out")
         self.export(save_directory, processing_class=False)
 

@@ -24,10 +24,15 @@ def mark(checkpoint: str, attempt: Attempt, *, has_ended: bool) -> None:
 
 def checkpoint_to_resume(given: Any, output_dir: str) -> Any:
     """Return the newest complete checkpoint of this job if it has started again, else of any job for True."""
-    of_job = [Path(each).parent for each in json.loads(os.environ.get(job_restart.VARIABLE, "{}"))]
-    of_job = [each for each in of_job if each.parent == Path(output_dir)]
-    found = list(Path(output_dir).glob("checkpoint-*"))
-    return _newest([*of_job, *filter(_own_marker, found)]) or _newest(found if given is True else ()) or given
+    state_directories = json.loads(os.environ.get(job_restart.VARIABLE, "{}"))
+    of_job = [Path(directory).parent for directory in state_directories]
+    of_job = [checkpoint for checkpoint in of_job if checkpoint.parent == Path(output_dir)]
+    existing = list(Path(output_dir).glob("checkpoint-*"))
+    of_job += [checkpoint for checkpoint in existing if _own_marker(checkpoint)]
+    newest = _newest(of_job)
+    if newest is None and given is True:
+        newest = _newest(existing)
+    return newest or given
 
 
 def has_ended(checkpoint: Any) -> bool:
@@ -36,23 +41,33 @@ def has_ended(checkpoint: Any) -> bool:
 
 
 def _newest(checkpoints: Iterable[Path]) -> str | None:
-    numbered = sorted(
-        (each for each in checkpoints if each.name[11:].isdecimal()), key=lambda each: -int(each.name[11:])
-    )
-    return next((str(each) for each in numbered if _read(each / TRAINER_STATE_NAME)), None)  # it is written last
+    """Return the complete checkpoint-N with the highest N."""
+    steps = {}
+    for checkpoint in checkpoints:
+        number = checkpoint.name[len("checkpoint-") :]
+        if number.isdecimal():
+            steps[checkpoint] = int(number)
+    for checkpoint in sorted(steps, key=lambda path: -steps[path]):
+        if _read(checkpoint / TRAINER_STATE_NAME):  # it is written last
+            return str(checkpoint)
+    return None
 
 
 def _own_marker(checkpoint: Path) -> dict[str, Any]:
     """Return a checkpoint's marker if this is a relaunch of the job that wrote it, else {}."""
     attempt = current_attempt(os.environ)
-    marker = _read(checkpoint / MARKER) if attempt is not None and attempt.is_relaunch else {}
-    return marker if attempt is not None and marker.get("job") == attempt.job else {}
+    if attempt is None or not attempt.is_relaunch:
+        return {}
+    marker = _read(checkpoint / MARKER)
+    if marker.get("job") != attempt.job:
+        return {}
+    return marker
 
 
 def _read(path: Path) -> dict[str, Any]:
     """Return a JSON object; {} if the file is missing, or its writer was killed."""
     try:
-        found = parse_json(path.read_bytes())
+        value = parse_json(path.read_bytes())
     except (OSError, ValueError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return value if isinstance(value, dict) else {}

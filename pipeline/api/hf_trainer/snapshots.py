@@ -30,7 +30,8 @@ class TrainerSnapshots:
     """
 
     def __init__(self, snapshots: Snapshots, rank: int) -> None:
-        self.snapshots, directory = snapshots, snapshots.resumed()
+        self.snapshots = snapshots
+        directory = snapshots.resumed()
         self.resumed = None if directory is None else _unpack(directory, rank)
         self._due_at: float | None = None  # None until the first step
 
@@ -71,7 +72,8 @@ class TrainerSnapshots:
 def _unpack(snapshot: Path, rank: int) -> str:
     from pipeline.checkpointing import dcp  # slow to import
 
-    files, checkpoint = dcp.read_values(snapshot)["states"].get(LOOP_STATE, {}), snapshot / f"rank-{rank}"
+    files = dcp.read_values(snapshot)["states"].get(LOOP_STATE, {})
+    checkpoint = snapshot / f"rank-{rank}"
     if not files.keys() >= set(_FILES):
         raise UserError(f"the snapshot {snapshot} was not taken by a Trainer; start the job again with its own script")
     shutil.rmtree(checkpoint, ignore_errors=True)
