@@ -88,12 +88,14 @@ class Trainer(transformers.Trainer):
         report_uncaught_errors()
         checks.check_transformers()
         checks.check_class(type(self), Trainer)
-        args = transformers.TrainingArguments(output_dir="tmp_trainer") if args is None else args
+        if args is None:
+            args = transformers.TrainingArguments(output_dir="tmp_trainer")
         before = set(vars(self))
         self._job: TrainerJob | None = None
         self._world = _join(args)
         self._attempt = current_attempt(os.environ)
-        self._has_trained = self._has_ended = False  # `train` was called; an earlier attempt has made its last step
+        self._has_trained = False  # whether `train` was called
+        self._has_ended = False  # whether an earlier attempt has made the last step
         self._batches: list[GlobalBatch] = []  # of the current update
         self._snapshots: TrainerSnapshots | None = None  # under --replan
         self._wants_snapshot = False
@@ -118,7 +120,8 @@ class Trainer(transformers.Trainer):
 
     def _adapt_accelerator(self) -> None:
         """Leave the model and the optimiser to the pipeline; other models, such as a reference, are still prepared."""
-        accelerator, prepare_model = self.accelerator, self.accelerator.prepare_model
+        accelerator = self.accelerator
+        prepare_model = self.accelerator.prepare_model
         accelerator.dataloader_config.dispatch_batches = False
         accelerator.prepare_model = lambda model, *more, **named: (
             model if model is self.model else prepare_model(model, *more, **named)
@@ -139,7 +142,11 @@ class Trainer(transformers.Trainer):
     @property
     def _is_started(self) -> bool:
         job = self._job
-        return job is not None and job.model is self.model and (job.is_split if job.is_closed else job.is_started)
+        if job is None or job.model is not self.model:
+            return False
+        if job.is_closed:  # only a model that is still whole can begin another job
+            return job.is_split
+        return job.is_started
 
     @property
     def _running(self) -> TrainerJob:
@@ -150,7 +157,8 @@ class Trainer(transformers.Trainer):
         """Return the job of the present model and optimiser. One that has not started follows the arguments."""
         self._identify()
         if not self._is_started:
-            self._world = _join(self.args) if self._job is not None and self._job.is_started else self._world
+            if self._job is not None and self._job.is_started:
+                self._world = _join(self.args)
             self.create_optimizer()
             loss = TrainerLoss(self, self._inherited)
             self._job = TrainerJob(self.model, _unwrapped(self.optimizer), loss, self._world, self.args)
@@ -162,7 +170,10 @@ class Trainer(transformers.Trainer):
     def _follow_main(self) -> None:
         """Make the job's main rank the process 0 of transformers; it changes if a pipeline is lost."""
         state = self.args.distributed_state
-        state.process_index = 0 if self._running.is_main else self._world.rank or self._world.size
+        if self._running.is_main:
+            state.process_index = 0
+        else:
+            state.process_index = self._world.rank or self._world.size  # anything but 0
         self.accelerator.state.process_index = state.process_index
 
     def _start(self, batch: GlobalBatch) -> None:
@@ -170,14 +181,13 @@ class Trainer(transformers.Trainer):
 
     def _ensure_started(self, loader: Any = None) -> TrainerJob:
         """Start the job outside a training step: on a batch of the training data, or else of `loader`."""
-        job = self._job if self.is_in_train and self._job is not None else self._current_job()
+        job = self._job
+        if job is None or not self.is_in_train:
+            job = self._current_job()
         if not job.is_started:
             with kept_generators(self._world.device):
-                loader = (
-                    loader
-                    if self.train_dataset is None
-                    else self._global_loader(partial(type(self).get_train_dataloader, self))
-                )
+                if self.train_dataset is not None:
+                    loader = self._global_loader(partial(type(self).get_train_dataloader, self))
                 batch = self._global_batch(next(iter(loader)))
             labels = [batch.inputs.get(name) is not None for name in self.label_names] or [self.can_return_loss]
             job.loss.has_labels = self.train_dataset is not None or all(labels)
@@ -213,7 +223,8 @@ class Trainer(transformers.Trainer):
         checks.check_arguments(self.args)
         checks.check_callbacks(self.callback_handler.callbacks)
         self._identify()
-        make_loader, make_optimizer = self.get_train_dataloader, self.create_optimizer
+        make_loader = self.get_train_dataloader
+        make_optimizer = self.create_optimizer
 
         def get_train_dataloader() -> Any:  # the loop's first call after `model_init`
             with replaced(self, create_optimizer=make_optimizer):
@@ -264,9 +275,12 @@ class Trainer(transformers.Trainer):
     def _checkpoint_to_resume(self, given: Any) -> Any:
         if self._attempt is not None and self._has_trained:
             raise trains_once()
-        checkpoint = self._snapshots and self._snapshots.resumed
-        checkpoint = checkpoint or resuming.checkpoint_to_resume(given, self.args.output_dir)
-        self._has_trained, self._has_ended = True, resuming.has_ended(checkpoint)
+        if self._snapshots is not None and self._snapshots.resumed:
+            checkpoint = self._snapshots.resumed
+        else:
+            checkpoint = resuming.checkpoint_to_resume(given, self.args.output_dir)
+        self._has_trained = True
+        self._has_ended = resuming.has_ended(checkpoint)
         return checkpoint
 
     @override
@@ -352,11 +366,14 @@ class Trainer(transformers.Trainer):
             counted = [self.current_flos, self.state.num_input_tokens_seen]
             self.current_flos, self.state.num_input_tokens_seen = self._running.of_main(counted)
         if decision.number:
-            control.should_evaluate = control.should_save = False
+            control.should_evaluate = False
+            control.should_save = False
         saves = control.should_save
         is_due = control.should_log or control.should_evaluate or saves
         super()._maybe_log_save_evaluate(*more, **named)
-        self._stop_if_signalled(self._agree() if is_due and not decision.number else decision)
+        if is_due and not decision.number:  # callbacks have run, and a signal may have come meanwhile
+            decision = self._agree()
+        self._stop_if_signalled(decision)
         if self._wants_snapshot or saves:  # a relaunch prefers a snapshot, which all hosts can reach
             self._snapshot(background=True)
         if self.control.should_training_stop:
@@ -364,7 +381,8 @@ class Trainer(transformers.Trainer):
 
     def _agree(self) -> Decision:
         wishes = {name: getattr(self.control, name) for name in _WISHES}
-        wished, decision = self._running.vote(wishes | {"snapshot": bool(self._snapshots and self._snapshots.is_due)})
+        wishes["snapshot"] = self._snapshots is not None and self._snapshots.is_due
+        wished, decision = self._running.vote(wishes)
         vars(self.control).update(dict.fromkeys(wished - {"snapshot"}, True))
         self._wants_snapshot = "snapshot" in wished
         self._follow_main()
@@ -488,23 +506,28 @@ class Trainer(transformers.Trainer):
     @contextmanager
     def _predicting_ahead(self, loader: Any, loss_only: bool, ignore_keys: list[str] | None) -> Iterator[None]:
         """Let the pipelines take the batches in turn; in the body, `prediction_step` returns their results."""
-        job, handler, own = self._running, self.callback_handler, deque[Any]()
-        handler.eval_dataloader, preprocess = loader, self.preprocess_logits_for_metrics
+        job = self._running
+        handler = self.callback_handler
+        results = deque[Any]()
+        handler.eval_dataloader = loader
+        preprocess = self.preprocess_logits_for_metrics
         self.model.eval()
         with kept_generators(self._world.device):  # so that the loop draws the same batches
             batches = iter(loader)
             while turn := list(islice(batches, job.num_pipelines)):
-                for inputs in turn[job.pipeline : job.pipeline + 1]:
+                if job.pipeline < len(turn):
+                    inputs = turn[job.pipeline]
                     loss, logits, labels = self.prediction_step(self.model, inputs, loss_only, ignore_keys=ignore_keys)
-                    logits = logits if preprocess is None or logits is None else preprocess(logits, labels)
-                    own.append(send_to_device((loss, logits, labels), "cpu"))
+                    if preprocess is not None and logits is not None:
+                        logits = preprocess(logits, labels)
+                    results.append(send_to_device((loss, logits, labels), "cpu"))
                 for _ in turn:
                     self.control = handler.on_prediction_step(self.args, self.state, self.control)
         sources = cycle(range(job.num_pipelines))
 
         def prediction_step(*_: Any, **__: Any) -> Any:
             source = next(sources)
-            return job.from_pipeline(source, own.popleft() if source == job.pipeline else None)
+            return job.from_pipeline(source, results.popleft() if source == job.pipeline else None)
 
         with (
             replaced(self, prediction_step=prediction_step, preprocess_logits_for_metrics=None),
@@ -523,7 +546,8 @@ class Trainer(transformers.Trainer):
         self._running.export(path, processing_class=False)
         self._follow_main()
         if self.args.should_save:
-            if (processor := self.processing_class or getattr(self.data_collator, "tokenizer", None)) is not None:
+            processor = self.processing_class or getattr(self.data_collator, "tokenizer", None)
+            if processor is not None:
                 processor.save_pretrained(directory)
             torch.save(self.args, directory / TRAINING_ARGS_NAME)
 
@@ -621,7 +645,8 @@ class _SaveOnSignal(transformers.TrainerCallback):
     def on_prediction_step(self, *_: Any, **__: Any) -> None:
         trainer = self._trainer
         if trainer.is_in_train and trainer._is_started:
-            trainer._stop_if_signalled(trainer._running.vote({})[1])
+            _wished, decision = trainer._running.vote({})
+            trainer._stop_if_signalled(decision)
 
 
 def adapt_trainer(kind: T) -> T:
@@ -638,14 +663,17 @@ def adapt_trainer(kind: T) -> T:
 
 @cache
 def _adapted(kind: type) -> type:
-    if kind is transformers.Trainer or issubclass(kind, Trainer):
-        return Trainer if kind is transformers.Trainer else kind
+    if kind is transformers.Trainer:
+        return Trainer
+    if issubclass(kind, Trainer):
+        return kind
     checks.check_class(kind, Trainer)
 
     @wraps(kind.__init__)
     def build_on_host(self: Any, *more: Any, **named: Any) -> None:
-        args: Any = named.get("args", next(iter(more[1:]), None))
-        if isinstance(named.get("model", next(iter(more), None)), str) and hasattr(args, "model_init_kwargs"):
+        arguments = dict(zip(("model", "args"), more, strict=False)) | named
+        args: Any = arguments.get("args")
+        if isinstance(arguments.get("model"), str) and hasattr(args, "model_init_kwargs"):
             args.model_init_kwargs = {"device_map": None, **(args.model_init_kwargs or {})}  # TRL would fill all GPUs
         super(adapted, self).__init__(*more, **named)  # heturun's, if `kind` has none of its own
         if "_job" not in vars(self):
