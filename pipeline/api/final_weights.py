@@ -78,7 +78,7 @@ def collect_weights(trainer: Worker, own: Weights, *, on_disk: bool = False, mod
     while True:
         live = map(int, collectives.sum_over_all({str(world.rank): 1.0}))
         main = min(live, key=lambda rank: (places[rank].host != chief, rank))
-        gathered = None
+        gathered: Weights | None = None
         if places[main].pipeline == world.pipeline:
             gathered = _gather(own, world, places[main].stage, on_disk)
         if not collectives.any_of(gathered is not None):

@@ -23,14 +23,15 @@ def strategy_of(settings: Settings) -> Strategy:
     """Return the schedule and the synchroniser of a run."""
     name = settings.synchroniser
     registered = SYNCHRONISERS.get(name)
+    local_steps = 1
+    if registered is not None and registered.local:
+        local_steps = resolve_local_steps(name, settings.local_steps)
     strategy = Strategy(
         settings.pipeline,
         settings.num_microbatches,
         name,
         shared=name not in ASYNCHRONOUS,
-        local_steps=resolve_local_steps(name, settings.local_steps)
-        if registered is not None and registered.local
-        else 1,
+        local_steps=local_steps,
         compressed=settings.compressor is not None or (registered is not None and registered.compresses),
         stages_per_worker=settings.num_stages_per_worker,
         overlap=int(settings.overlap_sync or name in OVERLAPPING),
