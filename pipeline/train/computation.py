@@ -180,7 +180,8 @@ class ModuleForward:
             for module in model.modules():
                 if module._parameters and not isinstance(module, torch.jit.ScriptModule):
                     module.register_forward_pre_hook(lambda *_: keeping.close())
-            if (head := find_head(model)) is not None:
+            head = find_head(model)
+            if head is not None:
                 head.register_forward_hook(after_head)
             loss, _ = loss_and_metrics(self.loss(model, batch))
         recorder.record(LOSS, loss)

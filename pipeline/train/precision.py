@@ -56,7 +56,8 @@ def _quantised_elements(modules: Sequence[nn.Module]) -> Counter[torch.dtype]:
     elements = Counter[torch.dtype]()
     for module in modules:
         for _, layer in quantised_layers(module):
-            if (dtype := getattr(layer, "compute_dtype", None)) is not None:
+            dtype = getattr(layer, "compute_dtype", None)
+            if dtype is not None:
                 elements[dtype] += layer.in_features * layer.out_features
     return elements
 

@@ -285,7 +285,8 @@ def _decide_plan(
 
 
 def _log_muon(settings: Settings, task: Task) -> None:
-    if matrices := muon_matrices(settings, task.model):
+    matrices = muon_matrices(settings, task.model)
+    if matrices:
         rank_zero_logger.info(f"Muon updates {len(matrices)} hidden matrices, and AdamW all other parameters")
 
 
