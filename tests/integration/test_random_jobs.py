@@ -48,7 +48,7 @@ PLANTED = {  # api -> a seed, and values that must differ if the reference's lea
     "fit": (1794, ["weights/", "export/weights/"]),
     "trainer": (
         2400,
-        ["whole/0/logs/0/learning_rate", "whole/0/logs/1/eval_loss", "whole/0/files/checkpoint-2/weights/"],
+        ["whole/0/logs/0/learning_rate", "whole/0/logs/2/loss", "whole/0/files/checkpoint-2/weights/"],
     ),
 }
 
