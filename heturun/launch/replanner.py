@@ -38,9 +38,13 @@ class Launch:
         """Return the layout and its speed, for the user."""
         text = f"layout {of_depths(self.placement.depths).name} on {', '.join(self.placement.hosts)}"
         if self.layout is not None:
-            partitions, shares = self.layout.partitions, self.layout.microbatches
-            text += f", blocks {format_partitions(partitions[:1] if len(set(partitions)) == 1 else partitions)}"
-            text += f", micro-batches {','.join(map(str, shares))}" if len(set(shares)) > 1 else ""
+            partitions = self.layout.partitions
+            shares = self.layout.microbatches
+            if len(set(partitions)) == 1:
+                partitions = partitions[:1]
+            text += f", blocks {format_partitions(partitions)}"
+            if len(set(shares)) > 1:
+                text += f", micro-batches {','.join(map(str, shares))}"
         speed = "not yet known" if self.samples_per_s is None else f"{self.samples_per_s:.1f} samples/s"
         return f"{text}; predicted speed {speed}"
 
@@ -73,34 +77,39 @@ class Replanner:
         """Follow a new attempt."""
         self.launch = launch
         self._forecast: Forecast | None = None
-        self._running = [worker.device for worker in launch.placement.workers()]  # by rank
-        if launch.placement.name != NAME:  # a user's CPU workers may share an index
-            workers = launch.placement.workers()
-            self._running = [
-                replace(w.device, index=w.local_rank) if w.device.kind == "cpu" else w.device for w in workers
-            ]
+        self._running: list[Device] = []  # by rank
+        for worker in launch.placement.workers():
+            device = worker.device
+            if launch.placement.name != NAME and device.kind == "cpu":  # a user's CPU workers may share an index
+                device = replace(device, index=worker.local_rank)
+            self._running.append(device)
 
     def observe(self, event: JobEvent) -> None:
         """Take note of what a worker publishes; raise `ValueError` if it is malformed."""
         if isinstance(event, Published) and event.key == WORKLOAD:
             self.launch = replace(self.launch, layout=Workload.from_json(event.value).layout)
-            self.workload, self._forecast = event.value, None
+            self.workload = event.value
+            self._forecast = None
         elif isinstance(event, Published) and event.key == DEVICE and event.rank < len(self._running):
             report = DeviceReport.from_json(event.value)
             device = replace(self._running[event.rank], kind="gpu" if report.is_gpu else "cpu")  # --device decides
             if not report.is_gpu:
-                self._host_memory[device.host] = report.memory_bytes * sum(d.host == device.host for d in self._running)
+                workers_on_host = sum(other.host == device.host for other in self._running)
+                self._host_memory[device.host] = report.memory_bytes * workers_on_host
             if report.free_bytes is not None:
                 self._free_memory[device] = report.free_bytes
             before = self._offers.get(device, Offer(device))
             speed = before.speed or report.speed  # the observed slowdown is relative to the first benchmark
             self._offers[device] = before._replace(memory_bytes=report.memory_bytes, speed=speed)
-            self._running[event.rank], self._forecast = device, None
+            self._running[event.rank] = device
+            self._forecast = None
 
     def forecast(self) -> Forecast | None:
         """Return the prediction for the running attempt; None until the workers have described it."""
-        if (links := self._links) != self._forecast_links:
-            self._forecast, self._forecast_links = None, links
+        links = self._links
+        if links != self._forecast_links:
+            self._forecast = None
+            self._forecast_links = links
         if self._forecast is None and self.workload is not None and self.launch.layout is not None:
             workload = _with_links(Workload.from_json(self.workload), links)
             self._forecast = predict(workload, self._running_offers(), self.launch.layout)
@@ -111,23 +120,27 @@ class Replanner:
 
     def calibrate(self, ratios: Mapping[int, float]) -> None:
         """Correct the devices' speeds, given each rank's ratio of measured to predicted compute time."""
-        if (forecast := self.forecast()) is None:
+        forecast = self.forecast()
+        if forecast is None:
             return
         for rank, ratio in ratios.items():
-            device, slowdown = self._running[rank], ratio * forecast.slowdowns[rank]
+            device = self._running[rank]
+            slowdown = ratio * forecast.slowdowns[rank]
             self._offers[device] = self._offers.get(device, Offer(device))._replace(slowdown=slowdown)
         self._forecast = None
 
     def speed_without(self, lost: Collection[int]) -> float:
         """Return the predicted samples per second of the running attempt, less those of its `lost` pipelines."""
-        if (forecast := self.forecast()) is None:
+        forecast = self.forecast()
+        if forecast is None:
             return 0.0
         ranks_of = self.launch.placement.ranks_of
         rates = [
             share / max(1e-9, *(forecast.busy_s[rank] for rank in ranks_of(pipeline)))
             for pipeline, share in enumerate(forecast.layout.microbatches)
         ]
-        return forecast.samples_per_s * sum(rate for p, rate in enumerate(rates) if p not in lost) / sum(rates)
+        live_rate = sum(rate for pipeline, rate in enumerate(rates) if pipeline not in lost)
+        return forecast.samples_per_s * live_rate / sum(rates)
 
     def transfer_s(self, launch: Launch, lacking_frozen: Mapping[str, float], lost: Collection[int] = ()) -> float:
         """Predict the seconds for the state of the running attempt, with `lost` pipelines, to reach `launch`."""
@@ -148,8 +161,8 @@ class Replanner:
         ranks = {device: rank for rank, device in enumerate(self._running)}
         offers = [
             offer._replace(rank=ranks.get(offer.device))
-            for each in sorted(members, key=lambda each: not each.node.chief)
-            for offer in self._offers_of(each, workload)
+            for member in sorted(members, key=lambda member: not member.node.chief)
+            for offer in self._offers_of(member, workload)
         ]
         if workload is None:
             return partial(_guess, self.launch, offers)
@@ -158,7 +171,8 @@ class Replanner:
     def _propose(
         self, workload: Workload, members: Sequence[Member], offers: Sequence[Offer], current: Layout | None
     ) -> Launch | None:
-        self._links = links = () if workload.bandwidth else self._slow_links(members)
+        links = () if workload.bandwidth else self._slow_links(members)
+        self._links = links
         return _best(_with_links(workload, links), offers, current)
 
     def to_values(self) -> dict[str, Any]:
@@ -174,7 +188,9 @@ class Replanner:
         self._running = [Device(NAME, "gpu" if values["on_gpus"] else "cpu", 0)]  # of no host, so only its kind counts
 
     def _running_offers(self) -> list[Offer]:
-        return [self._offers.get(each, Offer(each))._replace(rank=rank) for rank, each in enumerate(self._running)]
+        return [
+            self._offers.get(device, Offer(device))._replace(rank=rank) for rank, device in enumerate(self._running)
+        ]
 
     def _offers_of(self, member: Member, workload: Workload | None) -> list[Offer]:
         """Return an offer for each worker that a host may run, first for the devices that have had one."""
@@ -183,12 +199,12 @@ class Replanner:
         on_gpus = any(device.kind == "gpu" for device in known or self._running) and node.gpus != 0
         kind = "gpu" if on_gpus else "cpu"
         indices = range(node.gpus) if on_gpus and node.gpus else count()
-        usable = [
-            each for each in known if each.kind == kind and not (on_gpus and node.gpus and each.index >= node.gpus)
-        ]
+        usable = [device for device in known if device.kind == kind]
+        if on_gpus and node.gpus:
+            usable = [device for device in usable if device.index < node.gpus]
         unused = (Device(node.host, kind, index) for index in indices if Device(node.host, kind, index) not in usable)
         devices = [*usable, *islice(unused, node.workers)][: node.workers]
-        offers = [self._offers.get(each) or _unmeasured(each, member, workload) for each in devices]
+        offers = [self._offers.get(device) or _unmeasured(device, member, workload) for device in devices]
         if not on_gpus and node.host in self._host_memory:
             offers = [offer._replace(memory_bytes=self._host_memory[node.host] / len(offers)) for offer in offers]
         if member.memory:
@@ -217,7 +233,9 @@ def _with_links(workload: Workload, links: Sequence[LinkCost]) -> Workload:
 
 def _unmeasured(device: Device, member: Member, workload: Workload | None) -> Offer:
     """Return the offer of a device that has had no worker, from its host's benchmark or from the cluster file."""
-    node, speeds, memory = member.node, member.speeds or (), member.memory or ()
+    node = member.node
+    speeds = member.speeds or ()
+    memory = member.memory or ()
     if device.index < min(len(speeds), len(memory)):
         return Offer(device, memory[device.index], speeds[device.index])
     card = node.cards[device.index] if node.cards and device.kind == "gpu" else None
@@ -228,21 +246,25 @@ def _unmeasured(device: Device, member: Member, workload: Workload | None) -> Of
 
 def _best(workload: Workload, offers: Sequence[Offer], current: Layout | None) -> Launch | None:
     """Plan, and number first a pipeline that begins on the first offer's host, since rank 0 writes the reports."""
-    if (found := replan(workload, offers, current)) is None:
+    best = replan(workload, offers, current)
+    if best is None:
         return None
-    pipelines, layout = found.placement.pipelines, found.layout
-    order = sorted(range(len(pipelines)), key=lambda each: pipelines[each][0].host != offers[0].device.host)
-    partitions, shares = tuple(layout.partitions[p] for p in order), tuple(layout.microbatches[p] for p in order)
-    placement = Placement.of_pipelines(NAME, [pipelines[each] for each in order])
+    pipelines = best.placement.pipelines
+    layout = best.layout
+    order = sorted(range(len(pipelines)), key=lambda pipeline: pipelines[pipeline][0].host != offers[0].device.host)
+    partitions = tuple(layout.partitions[pipeline] for pipeline in order)
+    shares = tuple(layout.microbatches[pipeline] for pipeline in order)
+    placement = Placement.of_pipelines(NAME, [pipelines[pipeline] for pipeline in order])
     layout = layout._replace(partitions=partitions, microbatches=shares)
-    return Launch(placement, layout, found.schedule, found.samples_per_s)
+    return Launch(placement, layout, best.schedule, best.samples_per_s)
 
 
 def _guess(last: Launch, offers: Sequence[Offer]) -> Launch | None:
     """Return a layout for a model that no worker has measured yet: the last one, or pipelines no deeper than its."""
     if set(last.placement.hosts) <= {offer.device.host for offer in offers}:
         return last
-    if not (depth := min(len(offers), max(last.placement.depths))):
+    depth = min(len(offers), max(last.placement.depths))
+    if not depth:
         return None
     devices = [offer.device for offer in offers[: last.placement.size]]
     starts = range(0, len(devices) - depth + 1, depth)
