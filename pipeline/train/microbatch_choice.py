@@ -184,7 +184,8 @@ def _rows_per_sample(model: LayeredModel) -> int:
         return elements
 
     inputs = (tensor for tensor in model.sample(1) if not is_host_data(tensor))
-    return max(1, *(rows(tensor.shape, tensor.numel(), is_floating=tensor.is_floating_point()) for tensor in inputs))
+    row_counts = [rows(tensor.shape, tensor.numel(), is_floating=tensor.is_floating_point()) for tensor in inputs]
+    return max([1, *row_counts])
 
 
 def _of_profile(settings: Settings, count: int) -> Choice | None:
