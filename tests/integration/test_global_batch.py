@@ -13,7 +13,7 @@ from torch.testing import assert_close
 import heturun
 from pipeline.checkpointing import dcp, manifest
 from pipeline.errors import UserError
-from tests.conftest import ROOT
+from tests.conftest import ROOT, thorough
 from tests.helpers import heturun_jobs
 from tests.helpers.global_batch import APIS, FEW_ROWS, X, Y, model_and_optimizer, plain_loop, train
 from tests.helpers.tiny_task import run_here
@@ -95,6 +95,30 @@ def test_a_loop_over_its_own_batches_compares_their_size(size, warnings, capsys)
         pipe.load("run", scheduler=scheduler)
         pipe.step((X[:size], Y[:size]))
     assert len(printed_warnings(capsys)) == warnings
+
+
+@thorough
+def test_a_trainer_counts_its_accumulation_in_the_global_batch(capsys):
+    from transformers import TrainingArguments
+
+    from tests.helpers.initial_weights import batch_of, untrained
+
+    rows = [{"input_ids": ids, "labels": ids} for ids in batch_of("llama")["input_ids"]] * 2
+
+    def output_of(size, accumulate, *, steps, resume=None):
+        arguments = TrainingArguments(
+            "out",
+            per_device_train_batch_size=size,
+            gradient_accumulation_steps=accumulate,
+            max_steps=steps,
+            use_cpu=True,
+        )
+        heturun.Trainer(untrained("llama"), arguments, train_dataset=rows).train(resume)
+        return "".join(capsys.readouterr())
+
+    output_of(2, 2, steps=1)
+    assert "global batch changes" not in output_of(4, 1, steps=2, resume="out/checkpoint-1")
+    assert "global batch changes from 4" in output_of(2, 1, steps=3, resume="out/checkpoint-1")
 
 
 def test_other_data_are_refused_although_drop_last_cuts_them_to_the_same_size(two_pipelines):
