@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from unittest import mock
 
 import torch
 from torch import nn
@@ -43,6 +44,8 @@ def plain_training() -> dict[str, torch.Tensor]:
 if __name__ == "__main__":
     import heturun
 
+    # The layers sleep, so all hosts are equally fast, whatever a matrix product takes on a busy machine.
+    mock.patch("pipeline.train.profiling.benchmark._product_s", return_value=0.001).start()
     options = {"optimizer": "sgd", "learning_rate": RATE, "momentum": 0.5, "batch_size": 6, "microbatches": 3}
     result = heturun.fit(model(int(sys.argv[2])), rows(int(sys.argv[1])), epochs=STEPS, argv=sys.argv[3:], **options)
     result.export("trained.safetensors")

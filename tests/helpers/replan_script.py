@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import time
 from pathlib import Path
+from unittest import mock
 
 import torch
 import torch.nn.functional as F
@@ -67,6 +68,8 @@ def plain_weights() -> dict[str, torch.Tensor]:
 
 
 if __name__ == "__main__":
+    # The layers sleep, so all hosts are equally fast, whatever a matrix product takes on a busy machine.
+    mock.patch("pipeline.train.profiling.benchmark._product_s", return_value=0.001).start()
     model, data = make_model(SLEEP_S), make_data()
     optimizer, scheduler = make_optimizer(model)
     heturun.fit(
