@@ -25,10 +25,10 @@ from pipeline.cli import parse_bert
 from pipeline.data.sampler import sequential_order
 from pipeline.datasets.nlp.wordpiece import read_tokens
 from pipeline.errors import UserError
-from pipeline.models.bert_config import shape_of
 from pipeline.models.criterion import BertPretraining, NextWord
 from pipeline.settings import Settings, check_text_model
 from pipeline.train.plan import Task
+from pipeline.zoo.bert_config import shape_of
 
 
 def check_vocabulary(path: str, size: int) -> None:

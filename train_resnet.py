@@ -25,9 +25,9 @@ from pipeline.cli import parse_resnet
 from pipeline.core.plugins import is_plugin
 from pipeline.models.criterion import Classification
 from pipeline.models.labels import IGNORE_INDEX
-from pipeline.models.registry import stem_for
 from pipeline.settings import Settings
 from pipeline.train.plan import Task
+from pipeline.zoo.registry import stem_for
 
 
 def images(settings: Settings, load: Load) -> datasets.Splits:

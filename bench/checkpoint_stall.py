@@ -23,11 +23,11 @@ from torch.utils.data import TensorDataset
 from pipeline.checkpointing import background
 from pipeline.cluster.world import join_world
 from pipeline.models.criterion import Classification
-from pipeline.models.mlp import mlp
 from pipeline.settings import Settings
 from pipeline.train.plan import Task
 from pipeline.train.run import train
 from pipeline.train.trainer import Trainer
+from pipeline.zoo.mlp import mlp
 
 BATCH, DEPTH, CLASSES = 32, 6, 10
 

@@ -29,7 +29,6 @@ from torch import Size, Tensor
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from pipeline.cluster.malloc_tuning import keep_freed_memory
-from pipeline.models import make_model
 from pipeline.models.layered import build_whole
 from pipeline.settings import Settings
 from pipeline.sync.compression import make_compressor
@@ -37,6 +36,7 @@ from pipeline.sync.compression.error_feedback import ErrorFeedbackCodec, is_bias
 from pipeline.sync.compression.per_parameter import PerParameterCodec, buckets
 from pipeline.sync.compression.registry import COMPRESSORS, read_compressor
 from pipeline.sync.protocol import Part
+from pipeline.zoo import make_model
 
 # compressor -> payload bytes for a parameter of n elements, given the compressor's argument
 THEORY: dict[str, Callable[[int, float], float]] = {

@@ -22,7 +22,6 @@ import transformers
 from torch import Tensor
 
 import heturun
-from pipeline.models import make_model
 from pipeline.models.criterion import BertPretraining, Classification, Criterion
 from pipeline.models.layered import LayeredModel
 from pipeline.models.replay.criterion import WeightedMean
@@ -33,6 +32,7 @@ from pipeline.stage.build import make_stage, ties_of
 from pipeline.stage.executor import Executor, Hooks
 from pipeline.stage.tied_weights import links_of
 from pipeline.transport.local import local_transports
+from pipeline.zoo import make_model
 
 SAMPLES, TOKENS = 4, 128  # per micro-batch, per sample
 STAGES, MICROBATCHES = 2, 2

@@ -51,7 +51,7 @@ def model_and_data(options: argparse.Namespace) -> tuple[Any, Any]:
     """Return the perceptron as blocks, and one epoch of random samples."""
     import torch
 
-    from pipeline.models import make_model
+    from pipeline.zoo import make_model
 
     width, size = options.width, REPLICAS * BATCH * (WARM_UP + options.steps)
     generator = torch.Generator().manual_seed(0)

@@ -37,7 +37,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from pipeline.cluster.devices import configure_cuda
 from pipeline.core.trace import Recorder
 from pipeline.data.loader import InputSupply, TargetSupply
-from pipeline.models import build_blocks, build_whole, make_model, tie
+from pipeline.models import build_blocks, build_whole, tie
 from pipeline.models.criterion import BertPretraining, Classification, Criterion
 from pipeline.models.layered import LayeredModel
 from pipeline.schedules.orders import SCHEDULES
@@ -51,6 +51,7 @@ from pipeline.stage.stage import OptimizerFactory, Stage, StageOptions
 from pipeline.transport import WorkerId
 from pipeline.transport.host_staging import StagedTransport
 from pipeline.transport.local import local_transports
+from pipeline.zoo import make_model
 
 Tensors = tuple[Tensor, ...]
 Batch = tuple[Tensors, Tensors]  # inputs, targets

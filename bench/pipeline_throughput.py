@@ -35,7 +35,6 @@ from torch import Tensor, nn
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from pipeline.models import make_model
 from pipeline.models.layered import LayeredModel, build_blocks
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -43,6 +42,7 @@ from pipeline.schedules.program import max_in_flight, program
 from pipeline.stage.build import bounds, make_stage
 from pipeline.stage.executor import Executor, Hooks
 from pipeline.transport import WorkerId
+from pipeline.zoo import make_model
 
 MICROBATCHES = 8
 STAGES = 2

@@ -40,7 +40,6 @@ from torch import Tensor
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from pipeline.cluster.json_collectives import gather_values
-from pipeline.models import make_model
 from pipeline.models.layered import build_blocks
 from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.reducer import GradientReducer
@@ -48,6 +47,7 @@ from pipeline.stage.weights import Weights
 from pipeline.transport.mpi import MpiTransport
 from pipeline.transport.protocol import Transport, WorkerId
 from pipeline.transport.torch_dist import TorchTransport
+from pipeline.zoo import make_model
 
 SIZES = (4, 4 << 10, 64 << 10, 1 << 20, 10_000_000, 100_000_000)  # bytes
 ROUND_S = 0.004  # approximate time per variant and round: short, so that other load spoils few rounds

@@ -20,10 +20,10 @@ from pipeline.core.options.hetero_presets import PROFILES
 from pipeline.core.registry import as_markdown
 from pipeline.core.topologies.registry import TOPOLOGIES
 from pipeline.datasets.registry import DATASETS, datasets_as_markdown
-from pipeline.models.registry import MODELS
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.registry import SYNCHRONISERS
+from pipeline.zoo.registry import MODELS
 
 
 def networks_as_markdown() -> str:

@@ -32,10 +32,10 @@ from pipeline.core.options.flags import flags_of, to_values
 from pipeline.core.options.flags import option as option
 from pipeline.errors import UserError
 from pipeline.hetero.config import HeteroConfig
-from pipeline.models.config import ModelConfig
-from pipeline.models.registry import find_model
 from pipeline.schedules.config import ZERO_BUBBLE, ScheduleConfig
 from pipeline.sync.config import SyncConfig, selecting_option
+from pipeline.zoo.config import ModelConfig
+from pipeline.zoo.registry import find_model
 
 
 @dataclass(frozen=True, kw_only=True)

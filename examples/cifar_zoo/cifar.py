@@ -32,11 +32,12 @@ from pipeline.datasets.base import Options, Splits
 from pipeline.datasets.transforms import Normalise
 from pipeline.datasets.vision.cifar import CIFAR10, CIFAR100, load_variant
 from pipeline.errors import UserError
-from pipeline.models import LayeredModel, build_whole, make_model
+from pipeline.models import LayeredModel, build_whole
 from pipeline.models.criterion import Classification
 from pipeline.train.evaluate import evaluate
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, log_on_rank_zero, train, use_threads
+from pipeline.zoo import make_model
 
 NORMALISE = Normalise((0.4914, 0.4822, 0.4465), (0.2023, 0.1994, 0.2010))  # the zoo's, for both data sets
 

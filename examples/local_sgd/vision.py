@@ -34,11 +34,11 @@ from pipeline.datasets.base import Options, Splits
 from pipeline.datasets.transforms import Normalise
 from pipeline.datasets.vision.cifar import CIFAR10, load_variant
 from pipeline.errors import UserError
-from pipeline.models import make_model
 from pipeline.models.criterion import NO_LOG_LINES, Classification
 from pipeline.train.evaluate import evaluate
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, train, use_threads
+from pipeline.zoo import make_model
 
 NETWORKS = Path(__file__).resolve().with_name("networks.py")
 HALVES = Normalise((0.5, 0.5, 0.5), (0.5, 0.5, 0.5))

@@ -27,12 +27,12 @@ from pipeline.compat.mxnet.flags import MxArgs
 from pipeline.compat.mxnet.log_format import PREFIX
 from pipeline.compat.mxnet.translate import model_of, parse_image_shape, translate_error
 from pipeline.errors import UserError
-from pipeline.models import make_model
 from pipeline.replicas.collectives import StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.settings import Settings
 from pipeline.sync.registry import ALLREDUCE, SERVED
 from pipeline.train.run import deadline, log_on_rank_zero, use_threads
+from pipeline.zoo import make_model
 
 
 def main(argv: Sequence[str]) -> None:

@@ -47,12 +47,13 @@ from pipeline.datasets.recordio.files import find_files, open_records
 from pipeline.datasets.recordio.images import record_split
 from pipeline.datasets.vision.fashion_mnist import read_idx
 from pipeline.errors import UserError
-from pipeline.models import LayeredModel, make_model
+from pipeline.models import LayeredModel
 from pipeline.models.criterion import NO_LOG_LINES, Classification
-from pipeline.models.mxnet.initializers import with_initializer
 from pipeline.train.lr.large_batch import batches_per_update
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, train, use_threads
+from pipeline.zoo import make_model
+from pipeline.zoo.mxnet.initializers import with_initializer
 
 LinePrinter = Callable[[str], None]
 BENCHMARK_BATCHES = 500

@@ -25,7 +25,6 @@ from pipeline.errors import UserError, attempt
 from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import Conditions, Profile, read_profile_file
 from pipeline.models.profiler import tied_size
-from pipeline.models.registry import find_model
 from pipeline.placement import AvailableDevice, Device, Placement
 from pipeline.planning.batch_sizes import proposals_with_batch_sizes
 from pipeline.planning.device_types import CPU, describe_guesses, kinds_of
@@ -51,6 +50,7 @@ from pipeline.train.layout_costs import strategy_of
 from pipeline.train.profiling.memory_check import memory_table
 from pipeline.train.profiling.memory_model import named_optimizer_state, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
+from pipeline.zoo.registry import find_model
 
 SIMULATE_S = 15.0  # time budget for simulating all proposals
 SHOWN = 5

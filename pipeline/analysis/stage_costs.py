@@ -19,12 +19,10 @@ from pipeline.core.sections import Partitions, Section, are_unequal, partition_o
 from pipeline.errors import UserError
 from pipeline.hetero.emulator.model import emulated_model
 from pipeline.hetero.emulator.spec import parse_emulate
-from pipeline.models import make_model
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.partition import choose_partition, even_partition, needs_profile, stage_ranges
 from pipeline.models.profile_file import BlockCost, Profile, ProfiledData, SharedCores, TiedSize, shapes_of
 from pipeline.models.profiler import tied_size
-from pipeline.models.registry import find_model, numbers_of, stem_for
 from pipeline.placement import Placement
 from pipeline.planning.links import profiled_host
 from pipeline.schedules.config import ScheduleConfig
@@ -34,6 +32,8 @@ from pipeline.stage.memory_estimate import bytes_by_link
 from pipeline.train.emulated import emulated_block_costs
 from pipeline.train.layout_costs import layout_costs
 from pipeline.train.plan import microbatch_size
+from pipeline.zoo import make_model
+from pipeline.zoo.registry import find_model, numbers_of, stem_for
 
 Seconds = Mapping[Op, float]  # forward and backward per micro-batch, update per step
 

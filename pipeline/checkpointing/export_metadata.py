@@ -12,10 +12,10 @@ from typing import Any
 from pipeline.checkpointing.migrations import migrate_settings
 from pipeline.core.io.atomic_write import atomic_replace
 from pipeline.core.log import get_logger
-from pipeline.models.bert_config import shape_of
-from pipeline.models.config import ModelConfig
 from pipeline.models.layered import LayeredModel
-from pipeline.models.registry import find_model
+from pipeline.zoo.bert_config import shape_of
+from pipeline.zoo.config import ModelConfig
+from pipeline.zoo.registry import find_model
 
 logger = get_logger(__name__)
 

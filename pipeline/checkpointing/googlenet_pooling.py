@@ -38,7 +38,7 @@ def with_trained_pooling(
         pooling = _pooling_of_initial(settings.init)
     if pooling != "ceil":
         return settings, model
-    from pipeline.models.mxnet.inception import with_ceil_pooling  # imports torchvision
+    from pipeline.zoo.mxnet.inception import with_ceil_pooling  # imports torchvision
 
     if settings.pooling is None:
         logger.info("these weights were trained with max pooling that rounds up, unlike MXNet's: using --pooling ceil")

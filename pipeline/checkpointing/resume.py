@@ -21,8 +21,8 @@ from pipeline.core.log import get_logger
 from pipeline.data.epochs import DataPosition
 from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
-from pipeline.models.bert_config import read_shape, shape_of
 from pipeline.settings import Settings, default_settings, option
+from pipeline.zoo.bert_config import read_shape, shape_of
 
 logger = get_logger(__name__)
 

@@ -144,7 +144,7 @@ def _json(path: Path) -> dict[str, Any]:
 
 def _open_file(path: Path) -> Source:
     """Open a file by its magic bytes; the suffix only chooses the error for anything else."""
-    from pipeline.models.mxnet.params import FILE
+    from pipeline.zoo.mxnet.params import FILE
 
     with path.open("rb") as file:
         start = file.read(16)
@@ -162,7 +162,7 @@ def _open_file(path: Path) -> Source:
 
 
 def _open_params(path: Path) -> Source:
-    from pipeline.models.mxnet.params import from_bytes, from_mxnet_name
+    from pipeline.zoo.mxnet.params import from_bytes, from_mxnet_name
 
     try:
         tensors = {from_mxnet_name(name): tensor for name, tensor in from_bytes(path.read_bytes()).items()}

@@ -100,7 +100,10 @@ def _add_old_names(module: ModuleType, names: Mapping[str, str]) -> None:
     vars(module)["__getattr__"] = find
     exported = vars(module).get("__all__")
     if exported is not None:  # for `from module import *`
-        vars(module)["__all__"] = [*exported, *(old for old, new in names.items() if new in exported)]
+        vars(module)["__all__"] = [
+            *exported,
+            *(old for old, new in names.items() if new in exported or new.endswith(f":{old}")),
+        ]
     protocols = [old for old, new in names.items() if new.startswith("pipeline.legacy.sync_protocols:")]
     if protocols:  # `import *` gave these too
         public = vars(module).get("__all__", [name for name in vars(module) if not name.startswith("_")])

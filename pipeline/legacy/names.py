@@ -100,7 +100,11 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "parse_profile": "pipeline.hetero.parse:parse_profile",
         "parse_trace": "pipeline.hetero.parse:parse_trace",
     },
-    "pipeline.models": {"draws_random_numbers": "pipeline.legacy.removed:draws_random_numbers"},
+    "pipeline.models": {
+        "MODELS": "pipeline.zoo:MODELS",
+        "make_model": "pipeline.zoo:make_model",
+        "draws_random_numbers": "pipeline.legacy.removed:draws_random_numbers",
+    },
     "pipeline.models.criterion": {
         "OF_IMAGES": "CLASSIFICATION_FORMAT",
         "OF_TEXT": "LANGUAGE_MODEL_FORMAT",
@@ -108,7 +112,7 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "Wording": "LogFormat",
         "per": "mean_of",
     },
-    "pipeline.models.mxnet.initializers": {"begun_as": "with_initializer"},
+    "pipeline.zoo.mxnet.initializers": {"begun_as": "with_initializer"},
     "pipeline.models.partition": {
         "Profile": "pipeline.models.profile_file:Profile",
         "StageCost": "pipeline.planning.balance:StageCost",
@@ -123,7 +127,7 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "save_profile": "pipeline.models.profile_file:save_profile",
         "stage_costs": "pipeline.legacy.partition:stage_costs",
     },
-    "pipeline.models.registry": {"check_reading": "pipeline.settings:check_text_model"},
+    "pipeline.zoo.registry": {"check_reading": "pipeline.settings:check_text_model"},
     "pipeline.placement": {"Offer": "AvailableDevice"},
     "pipeline.replicas.collectives": {"FixedCollectives": "StaticCollectives"},
     "pipeline.replicas.elastic_collectives": {"CoordinatedCollectives": "ElasticCollectives"},

@@ -27,7 +27,7 @@ from pipeline.train.lr.schedules import make_learning_rate
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.unit.datasets.test_images import with_cifar10
-from tests.unit.models.test_lstm import write_text
+from tests.unit.zoo.test_lstm import write_text
 
 pytestmark = pytest.mark.forkable
 

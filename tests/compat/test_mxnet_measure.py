@@ -17,7 +17,7 @@ from pipeline.compat.mxnet.bandwidth import (
     relative_error,
     shapes_of,
 )
-from pipeline.models import make_model
+from pipeline.zoo import make_model
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 

@@ -18,11 +18,12 @@ from pipeline.cluster.world import join_world
 from pipeline.compat.mxnet.flags import parse
 from pipeline.compat.mxnet.params_files import ParamsFiles, check_description
 from pipeline.errors import UserError
-from pipeline.models import build_whole, full_state, make_model
+from pipeline.models import build_whole, full_state
 from pipeline.models.criterion import Classification
-from pipeline.models.mxnet.params import to_bytes, to_mxnet_names
 from pipeline.train.plan import Task
 from pipeline.train.run import train
+from pipeline.zoo import make_model
+from pipeline.zoo.mxnet.params import to_bytes, to_mxnet_names
 from tests.conftest import thorough
 from tests.helpers.tiny_task import ROOT, Column, Points, tiny_settings
 from tests.unit.train.test_pretrained import logits, start

@@ -16,7 +16,8 @@ from pipeline.compat.sgd_for_vision import log_format
 from pipeline.compat.sgd_for_vision.launch import LaunchPlan, plan_launch
 from pipeline.compat.sgd_for_vision.translate import CIFAR_FLAGS, FLAGS, parse, translate
 from pipeline.errors import UserError
-from pipeline.models import build_whole, make_model
+from pipeline.models import build_whole
+from pipeline.zoo import make_model
 from tests.helpers.heturun_jobs import ROOT
 from tests.unit.datasets.test_images import with_cifar10
 

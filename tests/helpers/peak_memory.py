@@ -14,7 +14,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from pipeline.models import make_model
 from pipeline.models.criterion import Classification
 from pipeline.models.profiler import profile_blocks
 from pipeline.schedules.orders import SCHEDULES
@@ -24,6 +23,7 @@ from pipeline.stage.build import make_stage
 from pipeline.stage.executor import Executor, Hooks
 from pipeline.stage.memory_estimate import estimate_memory
 from pipeline.stage.optim.factory import make_optimizer
+from pipeline.zoo import make_model
 
 
 class ZeroTransport:

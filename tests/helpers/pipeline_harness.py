@@ -15,7 +15,6 @@ from torch import Tensor, nn
 from pipeline.core.stateless_rng import draw
 from pipeline.models.criterion import Classification, Criterion
 from pipeline.models.layered import LayeredModel, build_blocks, tie
-from pipeline.models.mlp import mlp
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import max_in_flight, program, updates_of
@@ -26,6 +25,7 @@ from pipeline.stage.stage import StageOptions
 from pipeline.stage.tied_weights import links_of
 from pipeline.stage.weights import Weights
 from pipeline.train.stateful import OptimizerState, WeightsState
+from pipeline.zoo.mlp import mlp
 
 Tensors = tuple[Tensor, ...]
 OPTIMIZERS: dict[str, Callable[..., torch.optim.Optimizer]] = {

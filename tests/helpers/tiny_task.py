@@ -18,11 +18,11 @@ from torch import Tensor
 
 from pipeline.cluster.world import join_world, report_failures
 from pipeline.models.criterion import Classification
-from pipeline.models.mlp import mlp
 from pipeline.report import summary
 from pipeline.settings import Settings
 from pipeline.train.plan import Task
 from pipeline.train.run import deadline, train
+from pipeline.zoo.mlp import mlp
 
 ROOT = Path(__file__).resolve().parents[2]
 BLOCKS = 8

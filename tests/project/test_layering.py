@@ -27,7 +27,7 @@ LAYERS: dict[str, str] = {
     "errors": "",
     "core": "",
     "placement": "core",
-    "settings": "core placement hetero schedules models sync",  # their configs and registries
+    "settings": "core placement hetero schedules models sync zoo",  # their configs and registries
     "cluster": "core placement",
     "schedules": "core",
     "planning": "core schedules models placement",
@@ -38,8 +38,8 @@ LAYERS: dict[str, str] = {
     "data": "core models transport coordination",
     "stage": "core schedules models transport",
     "report": "core models data",
-    "checkpointing": "core cluster settings models data stage replicas",
-    "simulation": ("core schedules models transport coordination sync data placement stage report replicas hetero"),
+    "checkpointing": "core cluster settings models data stage replicas zoo",
+    "simulation": "core schedules models transport coordination sync data placement stage report replicas hetero",
     "hetero": "core models transport placement",
     "datasets": "core data models stage",
     "legacy": "*",
@@ -48,10 +48,11 @@ LAYERS: dict[str, str] = {
     "replicas": "core placement sync coordination cluster stage transport data report",
     "train": (
         "core placement settings cluster schedules models transport coordination sync data stage hetero report "
-        "checkpointing replicas datasets planning"
+        "checkpointing replicas datasets planning zoo"
     ),
     "cli": "*",
     "compat": "*",
+    "zoo": "core models",
 }
 # Every package may import these, so they import no other module of `pipeline`.
 RENAMING = names("legacy.members legacy.renamed")
@@ -69,10 +70,10 @@ PURE = names(
     core.io.safe_parse core.lazy_import core.options.flags core.peers core.registry
     core.stateless_rng core.topologies.matchings core.topologies.matrices core.topologies.registry
     core.topologies.static core.topologies.time_varying data.epochs data.non_iid data.sampler errors
-    hetero.emulator.spec hetero.parse hetero.slowdowns models.bert models.boundary models.criterion
+    hetero.emulator.spec hetero.parse hetero.slowdowns zoo.bert models.boundary models.criterion
     legacy.members legacy.renamed
-    models.forward_code models.layered models.min_batch_size models.mlp models.module_copies models.mxnet
-    models.partition models.resnet models.shared models.zoo planning
+    models.forward_code models.layered models.min_batch_size zoo.mlp models.module_copies zoo.mxnet
+    models.partition zoo.resnet models.shared zoo.cifar planning
     report.divergence report.live_stats report.log_format schedules settings stage.batchnorm stage.flight_recorder
     stage.memory_estimate stage.optim.loss_scaler sync analysis.wait_analysis analysis.what_if train.lr.plateau
     train.plan
@@ -84,7 +85,7 @@ WITHOUT_TORCH = names(
     cluster.snapshots
     cluster.rank_info cluster.slurm_env cluster.version_check coordination core errors hetero.emulator.spec
     hetero.parse hetero.slowdowns legacy.members legacy.renamed
-    models.profile_file models.registry placement planning report.divergence report.live_stats schedules.orders settings
+    models.profile_file zoo.registry placement planning report.divergence report.live_stats schedules.orders settings
     stage.memory_estimate sync.comm_ops sync.compression.registry sync.registry
     """
 )

@@ -148,7 +148,7 @@ def train(
         env=env,
         timeout_s=timeout_s,
         stop_on_failure=True,
-        preload=(_MODULES[script], *(("pipeline.models.bert",) if script == "bert" else ())),
+        preload=(_MODULES[script], *(("pipeline.zoo.bert",) if script == "bert" else ())),
     )
     statuses = [outcome.status for outcome in outcomes]
     status = next(filter(None, statuses), None if None in statuses else 0)

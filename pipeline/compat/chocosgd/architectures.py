@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from pipeline.compat.flag_table import ParsedArgs
 from pipeline.errors import UserError
-from pipeline.models.registry import find_model
+from pipeline.zoo.registry import find_model
 
 
 class Architecture(NamedTuple):

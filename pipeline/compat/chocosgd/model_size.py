@@ -7,10 +7,10 @@ from typing import Any
 
 import torch
 
-from pipeline.models import make_model
 from pipeline.models.layered import build_whole
 from pipeline.settings import default_settings
 from pipeline.sync.compression import make_compressor
+from pipeline.zoo import make_model
 
 
 def parameter_sizes(model: str, **options: Any) -> list[int]:

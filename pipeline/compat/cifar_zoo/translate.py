@@ -19,8 +19,8 @@ from pipeline.compat.flag_table import (
     settings_fields,
 )
 from pipeline.errors import UserError
-from pipeline.models.registry import find_model
 from pipeline.settings import Settings
+from pipeline.zoo.registry import find_model
 
 VGG = tuple(f"vgg{depth}{norm}" for depth in (11, 13, 16, 19) for norm in ("", "_bn"))
 ARCHITECTURES = ("alexnet", "densenet", "preresnet", "resnet", "resnext", *VGG, "wrn")

@@ -17,7 +17,6 @@ from typing_extensions import override
 
 from pipeline.errors import PeerLost
 from pipeline.models import LayeredModel, build_whole, full_state
-from pipeline.models.mxnet.params import to_mxnet_names
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
@@ -27,6 +26,7 @@ from pipeline.stage.weights import Weights
 from pipeline.sync import make_synchroniser
 from pipeline.sync.config import ReplicaConfig
 from pipeline.sync.protocol import Part
+from pipeline.zoo.mxnet.params import to_mxnet_names
 
 Arrays = Sequence[Tensor]
 

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.mxnet.params import to_mxnet_names
+from pipeline.zoo.mxnet.params import to_mxnet_names
 
 
 def root_mean_square(x: Tensor) -> float:

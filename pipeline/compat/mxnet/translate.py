@@ -14,9 +14,9 @@ from pipeline.compat.flag_table import check_flags, rename_options, settings_fie
 from pipeline.compat.mxnet.flags import FLAGS, MxArgs
 from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
-from pipeline.models.registry import find_model
 from pipeline.settings import Settings
 from pipeline.sync.registry import SERVED, sync_for_kvstore
+from pipeline.zoo.registry import find_model
 
 NETWORKS: Mapping[str, str] = MappingProxyType(  # MXNet's name -> heturun's, where D stands for the depth
     {
@@ -66,7 +66,7 @@ class MxJob(NamedTuple):
 
     Attributes:
         pictures: the shape of the input images.
-        initializer: a name from `pipeline.models.mxnet.initializers`, or "" for the network's default.
+        initializer: a name from `pipeline.zoo.mxnet.initializers`, or "" for the network's default.
         metrics: (MXNet's name, heturun's name) of each metric to log.
         first_epoch: epochs already completed; this run trains the remaining ones.
         remarks: warnings about flags that are ignored or adjusted.

@@ -32,7 +32,7 @@ PRELOAD = (
     "pipeline.api.loop",
     "pipeline.train.run",
     "pipeline.checkpointing.dcp",
-    "pipeline.models.bert",
+    "pipeline.zoo.bert",
 )
 # For `forkable(transformers=True)`. These have servers of their own, so that other scripts run without them.
 PRELOAD_TRANSFORMERS = (

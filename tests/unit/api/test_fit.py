@@ -20,7 +20,7 @@ from pipeline.api.job import join_job
 from pipeline.api.options import resolve_options
 from pipeline.core.training_script import find_training_script
 from pipeline.errors import UserError
-from pipeline.models import make_model
+from pipeline.zoo import make_model
 from tests.helpers.fit_script import Tied, plain_training, rows
 
 SGD = {"optimizer": "sgd", "learning_rate": 0.5, "momentum": 0, "batch_size": 16}

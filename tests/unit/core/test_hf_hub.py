@@ -16,8 +16,8 @@ from pipeline.datasets.nlp.bert_samples import SampleConfig
 from pipeline.datasets.nlp.prepare_wiki import Job, prepare
 from pipeline.datasets.nlp.wordpiece import read_vocabulary
 from pipeline.errors import UserError
-from pipeline.models import make_model
 from pipeline.models.criterion import BertPretraining
+from pipeline.zoo import make_model
 from tests.conftest import shared_data, thorough
 from tests.unit.train.test_pretrained import logits, start
 

@@ -17,13 +17,14 @@ from torch import nn
 from pipeline import datasets
 from pipeline.core.plugins import parse_file, read_constant
 from pipeline.errors import UserError
-from pipeline.models import build_blocks, build_whole, full_state, make_model
-from pipeline.models.bert_config import shape_of
+from pipeline.models import build_blocks, build_whole, full_state
 from pipeline.models.profiler import blocks_and_sizes
 from pipeline.schedules.orders import schedule_of
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from pipeline.sync.registry import is_elastic
+from pipeline.zoo import make_model
+from pipeline.zoo.bert_config import shape_of
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, heturun
 

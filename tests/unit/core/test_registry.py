@@ -17,8 +17,7 @@ from pipeline import datasets
 from pipeline.cli import make_parser, parse_resnet
 from pipeline.datasets.registry import DatasetEntry, datasets_as_markdown
 from pipeline.errors import UserError
-from pipeline.models import LayeredModel, make_model
-from pipeline.models.registry import MODELS, Model
+from pipeline.models import LayeredModel
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.settings import Settings
 from pipeline.simulation.events.job import JobRun, VirtualJob
@@ -28,6 +27,8 @@ from pipeline.sync.compression.cast import Uncompressed
 from pipeline.sync.compression.registry import COMPRESSORS, CompressorEntry
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.registry import SYNCHRONISERS, SynchroniserEntry
+from pipeline.zoo import make_model
+from pipeline.zoo.registry import MODELS, Model
 from tests.helpers.sync_harness import Replicas
 
 

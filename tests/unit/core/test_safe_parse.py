@@ -19,8 +19,8 @@ from pipeline.coordination.rpc.session import MalformedMessage, Session
 from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.errors import CoordinatorLost, UserError
 from pipeline.hetero.parse import parse_profile
-from pipeline.models.bert_config import read_shape
 from pipeline.models.profile_file import read_profile_file
+from pipeline.zoo.bert_config import read_shape
 
 DEEP = "[" * 100_000
 

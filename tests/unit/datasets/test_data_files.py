@@ -18,7 +18,7 @@ from pipeline.datasets.nlp.wordpiece import SPECIAL, read_vocabulary
 from pipeline.datasets.recordio.files import RecordWriter, open_records
 from pipeline.datasets.recordio.record import ImageRecord, pack
 from pipeline.errors import UserError
-from pipeline.models.bert_config import BertShape, read_shape
+from pipeline.zoo.bert_config import BertShape, read_shape
 from tests.conftest import ROOT
 
 FORMS = {

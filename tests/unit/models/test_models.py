@@ -19,13 +19,13 @@ from pipeline.models import (
     build_whole,
     full_state,
     load_full_state,
-    make_model,
     named_parameters,
     tie,
 )
 from pipeline.models.criterion import BertPretraining, Classification
 from pipeline.models.min_batch_size import least_samples
-from pipeline.models.mlp import mlp
+from pipeline.zoo import make_model
+from pipeline.zoo.mlp import mlp
 
 
 def gathered(model: LayeredModel, cut: tuple[int, ...], seed: int) -> dict[str, Tensor]:

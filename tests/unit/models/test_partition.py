@@ -14,11 +14,12 @@ from torch import Tensor, nn
 
 from pipeline.errors import UserError
 from pipeline.legacy.partition import balance, cut_points
-from pipeline.models import Block, LayeredModel, make_model
+from pipeline.models import Block, LayeredModel
 from pipeline.models.criterion import Classification
 from pipeline.models.partition import choose_partition, needs_profile
 from pipeline.models.profile_file import BlockCost, Profile, save_profile
 from pipeline.models.profiler import average_passes, conditions_of, load_profile, measure_passes, profile_blocks
+from pipeline.zoo import make_model
 
 
 def cost(forward_s: float, output_bytes: int = 0, name: str = "b") -> BlockCost:

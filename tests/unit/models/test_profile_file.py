@@ -12,12 +12,12 @@ from pipeline.analysis.stage_costs import check_model, profiled_costs
 from pipeline.cli import parse_bert, parse_resnet
 from pipeline.datasets.base import Split
 from pipeline.errors import UserError
-from pipeline.models import make_model
 from pipeline.models.criterion import Classification, NextWord
 from pipeline.models.profile_file import BlockCost, Conditions, Profile, profile_of, read_profile_file, save_profile
 from pipeline.placement import grid
 from pipeline.train.plan import Task
 from pipeline.train.profiling.measure import device_costs
+from pipeline.zoo import make_model
 from tests.helpers.heturun_jobs import ROOT
 
 

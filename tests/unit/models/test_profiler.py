@@ -22,7 +22,6 @@ from pipeline.cluster.cpu_limits import host_memory, threads_per_worker
 from pipeline.cluster.world import join_world
 from pipeline.core.memory_footprint import BUCKETS, Footprint
 from pipeline.errors import UserError
-from pipeline.models import make_model
 from pipeline.models.criterion import BertPretraining, Classification
 from pipeline.models.memory_tracker import LiveBytes, peak_allocated_bytes
 from pipeline.models.profile_file import (
@@ -47,6 +46,7 @@ from pipeline.train.profiling.measure import combine_measurements, device_costs,
 from pipeline.train.profiling.memory_model import MemoryModel, Sizes
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.profiling.sync_memory import sync_footprint
+from pipeline.zoo import make_model
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment, heturun
 from tests.helpers.log_capture import logged_lines

@@ -17,7 +17,6 @@ from pipeline.analysis.stage_costs import profiled_costs
 from pipeline.checkpointing import dcp
 from pipeline.cluster.rank_info import RankInfo
 from pipeline.cluster.world import World
-from pipeline.models import make_model
 from pipeline.models.profile_file import (
     BlockCost,
     Conditions,
@@ -36,6 +35,7 @@ from pipeline.train.partitioning import balanced_partition
 from pipeline.train.profiling.measure import quick_block_costs
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
+from pipeline.zoo import make_model
 from tests.helpers.tiny_task import run_here, tiny_settings, tiny_task
 
 CPU = Conditions("m", 8, "4", "cpu", "float32")

@@ -19,7 +19,6 @@ from heturun.__main__ import main
 from pipeline.analysis.plan import simulate_proposal
 from pipeline.analysis.simulate import settings_of
 from pipeline.core.memory_footprint import Footprint
-from pipeline.models import make_model
 from pipeline.models.profile_file import (
     BlockCost,
     Conditions,
@@ -40,6 +39,7 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.simulation.perf.network import LinkSpeed
 from pipeline.stage.memory_estimate import estimate_memory
+from pipeline.zoo import make_model
 from tests.conftest import ROOT
 from tests.unit.schedules.test_zero_bubble import makespan, spec_of
 

@@ -17,7 +17,6 @@ from heturun.__main__ import main
 from pipeline.analysis.plan import _proposals, propose
 from pipeline.analysis.simulate import settings_of
 from pipeline.errors import UserError
-from pipeline.models import make_model
 from pipeline.models.profile_file import (
     BlockCost,
     Conditions,
@@ -36,6 +35,7 @@ from pipeline.planning.problem import MIN_GAIN, PipelinePlan, Strategy
 from pipeline.planning.search import best_partition
 from pipeline.planning.step_time import StepTimes
 from pipeline.train.unequal import check_unequal
+from pipeline.zoo import make_model
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import heturun
 from tests.unit.planning.test_plan_search import folder, problem  # noqa: F401

@@ -21,7 +21,6 @@ from pipeline.analysis.stage_costs import StageCosts, emulated_costs
 from pipeline.core.actions import Op
 from pipeline.core.sections import Sections
 from pipeline.errors import UserError
-from pipeline.models import make_model
 from pipeline.models.profile_file import BlockCost, Conditions, LinkCost, Profile, SharedCores, TiedSize, save_profile
 from pipeline.placement import Placement, grid, rcpu
 from pipeline.report.plots import draw_scaling
@@ -33,6 +32,7 @@ from pipeline.simulation.perf.prediction import Prediction, predict_job
 from pipeline.simulation.perf.run import TimedRun
 from pipeline.sync.gradient.allreduce import AllReduce
 from pipeline.sync.registry import SYNCHRONISERS
+from pipeline.zoo import make_model
 from tests.conftest import thorough
 
 FORWARD_S, BACKWARD_S = 0.01, 0.02

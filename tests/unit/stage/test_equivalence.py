@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from pipeline.models import make_model
 from pipeline.models.criterion import BertPretraining
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import local_transports
+from pipeline.zoo import make_model
 from tests.conftest import thorough
 from tests.helpers.pipeline_harness import (
     OPTIMIZERS,

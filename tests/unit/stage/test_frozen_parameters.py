@@ -12,13 +12,13 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from pipeline.models.layered import Block, LayeredModel, build_whole, full_state
-from pipeline.models.mlp import mlp
 from pipeline.replicas.flat_params import StageVector
 from pipeline.stage.build import make_stage
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.train.run import train
 from pipeline.train.stateful import OptimizerState, States, UpdatesState, WeightsState
+from pipeline.zoo.mlp import mlp
 from tests.helpers.tiny_task import join_world, tiny_settings, tiny_task
 from tests.integration.test_jobs import final
 

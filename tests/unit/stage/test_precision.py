@@ -11,11 +11,12 @@ import torch
 from torch import Tensor, nn
 from torch._dynamo.utils import counters
 
-from pipeline.models import Block, LayeredModel, make_model
+from pipeline.models import Block, LayeredModel
 from pipeline.stage.executor import Executor
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import LocalTransport, local_transports
+from pipeline.zoo import make_model
 from tests.conftest import thorough
 from tests.helpers.pipeline_harness import OPTIMIZERS, Job, Unsplit, assert_equal, cuts, run_threads, small_mlp
 

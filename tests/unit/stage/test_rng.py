@@ -13,12 +13,13 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torchvision.ops import StochasticDepth
 
-from pipeline.models import Block, LayeredModel, build_blocks, make_model
+from pipeline.models import Block, LayeredModel, build_blocks
 from pipeline.stage.rng import GENERATOR_LOCK, WATCHED, SeededCaller, generators_of
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import local_transports
+from pipeline.zoo import make_model
 from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, classification_batch, cuts, run_threads
-from tests.unit.models.test_bert import NO_DROPOUT, tiny
+from tests.unit.zoo.test_bert import NO_DROPOUT, tiny
 
 CPU = torch.device("cpu")
 LARGE = 50.0

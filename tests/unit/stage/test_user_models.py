@@ -12,7 +12,7 @@ import torch
 import torch.nn.functional as F
 
 from pipeline.errors import UserError
-from pipeline.models import build_whole, make_model
+from pipeline.models import build_whole
 from pipeline.models.min_batch_size import least_samples
 from pipeline.models.profiler import block_sizes, guessed_sizes, profile_blocks, tied_size
 from pipeline.models.shared import with_all_ties
@@ -24,6 +24,7 @@ from pipeline.stage.build import make_stage, ties_of
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import local_transports
+from pipeline.zoo import make_model
 from tests.conftest import thorough
 from tests.helpers.pipeline_harness import OPTIMIZERS, Job, Unsplit, assert_equal, classification_batch, run_threads
 from tests.helpers.threaded_jobs import train_in_threads

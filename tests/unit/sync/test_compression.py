@@ -18,7 +18,6 @@ from torch import Size, Tensor
 from pipeline.core.peers import Group
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import Fenced, GroupBroken, UserError
-from pipeline.models import make_model
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.p2p.packing import pack, unpack
 from pipeline.replicas.reducer import SynchroniserReducer
@@ -36,6 +35,7 @@ from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.gradient.allreduce import AllReduce
 from pipeline.sync.gradient.ef_sgd import ERROR, EfSgd
 from pipeline.sync.protocol import Part, begin_anew
+from pipeline.zoo import make_model
 from tests.conftest import thorough
 from tests.helpers.faulty_jobs import check_state_transfers, tiny_job
 from tests.helpers.sync_harness import Replicas

@@ -19,12 +19,12 @@ from pipeline.compat.chocosgd.flags import parse as parse_choco
 from pipeline.compat.chocosgd.translate import static_argv
 from pipeline.compat.mxnet.flags import parse as parse_mxnet
 from pipeline.compat.mxnet.translate import translate as translate_mxnet
-from pipeline.models import make_model
 from pipeline.models.criterion import Classification
 from pipeline.settings import Settings
 from pipeline.sync.registry import SYNCHRONISERS
 from pipeline.train.plan import Task, plan_run
 from pipeline.train.sgd_defaults import with_sgd_defaults
+from pipeline.zoo import make_model
 from tests.conftest import ROOT, thorough
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.threaded_jobs import train_in_threads

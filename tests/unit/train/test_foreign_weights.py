@@ -14,9 +14,9 @@ from torch import nn
 
 from pipeline.checkpointing.weight_names import pair_names
 from pipeline.errors import UserError
-from pipeline.models import make_model
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.mxnet.params import to_bytes, to_mxnet_names
+from pipeline.zoo import make_model
+from pipeline.zoo.mxnet.params import to_bytes, to_mxnet_names
 from tests.unit.train.test_pretrained import IMAGES, bert, logits, ours, stages_of, start, tokens, transformers_model
 
 POINTS = torch.randn(5, 6, generator=torch.Generator().manual_seed(1))

@@ -14,9 +14,7 @@ from torch import nn
 import heturun
 from pipeline.api.options import resolve_options
 from pipeline.errors import UserError
-from pipeline.models import make_model
 from pipeline.models.hidden_matrices import hidden_matrices
-from pipeline.models.mlp import mlp
 from pipeline.replicas.flat_params import StageVector
 from pipeline.settings import Settings
 from pipeline.stage.build import make_stage
@@ -25,6 +23,8 @@ from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.profiling.measure import device_costs
 from pipeline.train.profiling.memory_model import num_moments
 from pipeline.transport.local import local_transports
+from pipeline.zoo import make_model
+from pipeline.zoo.mlp import mlp
 from tests.conftest import thorough
 from tests.helpers import pipeline_harness as harness
 from tests.helpers.model_families import FAMILIES

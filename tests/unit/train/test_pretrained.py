@@ -17,11 +17,11 @@ from torchvision.models import resnet18
 
 from pipeline.checkpointing.pretrained import load_initial_weights, open_source
 from pipeline.errors import UserError
-from pipeline.models import make_model
 from pipeline.models.layered import LayeredModel
 from pipeline.stage.build import make_stage
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.stage import Stage
+from pipeline.zoo import make_model
 from tests.conftest import thorough
 from tests.helpers.tiny_task import run_here
 

@@ -8,7 +8,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from pipeline.models.mlp import mlp
 from pipeline.replicas.flat_params import StageVector
 from pipeline.stage.build import make_stage
 from pipeline.stage.optim.factory import make_optimizer
@@ -27,6 +26,7 @@ from pipeline.train.stateful import (
     UpdatesState,
     WeightsState,
 )
+from pipeline.zoo.mlp import mlp
 
 MODEL = mlp(inputs=6, width=5, depth=4, num_classes=3, activation="tanh", batchnorm=True)
 

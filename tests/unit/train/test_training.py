@@ -19,7 +19,7 @@ from pipeline.checkpointing import dcp
 from pipeline.data.epochs import StepSchedule
 from pipeline.errors import UserError
 from pipeline.models.layered import build_whole, load_full_state
-from pipeline.models.mlp import mlp
+from pipeline.zoo.mlp import mlp
 from tests.conftest import thorough
 from tests.helpers.tiny_task import Points, losses, run_here, tiny_settings
 

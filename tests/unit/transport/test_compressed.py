@@ -13,9 +13,7 @@ from torch import nn
 
 import heturun
 from pipeline.cluster.world import World
-from pipeline.models import make_model
 from pipeline.models.criterion import BertPretraining
-from pipeline.models.mlp import mlp
 from pipeline.models.replay.criterion import WeightedMean
 from pipeline.stage.blocks import StageOptions
 from pipeline.sync.compression.activations import ActivationCodec
@@ -23,6 +21,8 @@ from pipeline.train.plan import Task
 from pipeline.train.startup import compressed
 from pipeline.transport.device_wait import DEFAULT_WAITER
 from pipeline.transport.local import local_transports
+from pipeline.zoo import make_model
+from pipeline.zoo.mlp import mlp
 from tests.helpers.model_families import FAMILIES
 from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, classification_batch, run_threads
 from tests.helpers.threaded_jobs import train_in_threads

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel, Tensors
-from pipeline.models.registry import numbers_of
+from pipeline.zoo.registry import numbers_of
 
 TIES = {"decoder.weight": "encoder.weight"}
 RANGE = 0.1  # encoder and decoder weights start uniform in [-RANGE, RANGE]

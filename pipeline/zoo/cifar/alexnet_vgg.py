@@ -17,9 +17,9 @@ from typing import Any
 from torch import nn
 
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.registry import numbers_of
-from pipeline.models.resnet import initialise, sequence
-from pipeline.models.zoo.common import small_image_model
+from pipeline.zoo.cifar.common import small_image_model
+from pipeline.zoo.registry import numbers_of
+from pipeline.zoo.resnet import initialise, sequence
 
 MakeLayer = Callable[[], nn.Module]
 

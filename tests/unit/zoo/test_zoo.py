@@ -20,10 +20,11 @@ from torchvision.models.vgg import cfgs, make_layers
 
 from pipeline.cli import parse_resnet
 from pipeline.errors import UserError
-from pipeline.models import build_blocks, build_whole, full_state, make_model
+from pipeline.models import build_blocks, build_whole, full_state
 from pipeline.models.layered import Block, LayeredModel, as_tuple
 from pipeline.settings import Settings
 from pipeline.transport.local import local_transports
+from pipeline.zoo import make_model
 from tests.conftest import thorough
 from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, cuts, run_threads
 

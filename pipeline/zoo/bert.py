@@ -24,8 +24,8 @@ from transformers.models.bert import modeling_bert
 from typing_extensions import override
 
 from pipeline.errors import UserError
-from pipeline.models.bert_config import BertShape, read_shape
 from pipeline.models.layered import Block, LayeredModel, Tensors, as_tuple
+from pipeline.zoo.bert_config import BertShape, read_shape
 
 hf_bert: Any = modeling_bert  # only partly typed, and differently in each version
 

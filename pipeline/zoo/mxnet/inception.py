@@ -16,9 +16,9 @@ from torchvision.models.inception import BasicConv2d, InceptionA, InceptionB, In
 from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.mxnet.initializers import network
-from pipeline.models.mxnet.resnet import random_images
-from pipeline.models.resnet import sequence
+from pipeline.zoo.mxnet.initializers import network
+from pipeline.zoo.mxnet.resnet import random_images
+from pipeline.zoo.resnet import sequence
 
 POOL = partial(nn.MaxPool2d, 3, stride=2)  # rounds down, as MXNet's does
 SMALLEST_SIDE = 61  # pixels; with floor rounding, smaller images vanish before googlenet's last pooling

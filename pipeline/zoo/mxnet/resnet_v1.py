@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.mxnet.initializers import network
-from pipeline.models.mxnet.resnet import (
+from pipeline.zoo.mxnet.initializers import network
+from pipeline.zoo.mxnet.resnet import (
     IMAGENET,
     SMALL,
     SMALL_STEM,
@@ -32,8 +32,8 @@ from pipeline.models.mxnet.resnet import (
     residual_stages,
     stem_layers,
 )
-from pipeline.models.registry import numbers_of
-from pipeline.models.resnet import sequence
+from pipeline.zoo.registry import numbers_of
+from pipeline.zoo.resnet import sequence
 
 GROUPS = 32
 

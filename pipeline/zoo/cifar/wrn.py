@@ -16,9 +16,9 @@ from torchvision.models.resnet import conv1x1, conv3x3
 from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.registry import numbers_of
-from pipeline.models.resnet import initialise, residual_layers, sequence
-from pipeline.models.zoo.common import convolution, preactivation_head, small_image_model
+from pipeline.zoo.cifar.common import convolution, preactivation_head, small_image_model
+from pipeline.zoo.registry import numbers_of
+from pipeline.zoo.resnet import initialise, residual_layers, sequence
 
 WIDTHS = (16, 32, 64)
 

@@ -22,9 +22,9 @@ from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.layered import Block, LayeredModel, Tensors
-from pipeline.models.mxnet.initializers import network
-from pipeline.models.registry import numbers_of
-from pipeline.models.resnet import sequence
+from pipeline.zoo.mxnet.initializers import network
+from pipeline.zoo.registry import numbers_of
+from pipeline.zoo.resnet import sequence
 
 EPS = 2e-5
 IMAGENET = {

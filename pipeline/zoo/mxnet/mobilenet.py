@@ -16,9 +16,9 @@ from torchvision.models.mobilenetv2 import InvertedResidual
 from torchvision.ops import Conv2dNormActivation
 
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.mxnet.initializers import network
-from pipeline.models.mxnet.resnet import random_images
-from pipeline.models.resnet import sequence
+from pipeline.zoo.mxnet.initializers import network
+from pipeline.zoo.mxnet.resnet import random_images
+from pipeline.zoo.resnet import sequence
 
 EPS = 1e-3
 FIRST = 32  # channels

@@ -9,7 +9,7 @@ from torch import nn
 from torchvision.models.resnet import conv3x3
 
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.resnet import classifier_head, initialise, random_rgb_images, sequence
+from pipeline.zoo.resnet import classifier_head, initialise, random_rgb_images, sequence
 
 
 def small_image_model(

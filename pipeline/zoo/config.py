@@ -13,7 +13,7 @@ from pipeline.core.limits import MAX_NUMBER_IN_MODEL_NAME, shorten
 from pipeline.core.options.flags import NAMES, flag, flags_of, option
 from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
-from pipeline.models.registry import MODELS, models_of, options_of
+from pipeline.zoo.registry import MODELS, models_of, options_of
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,10 +13,10 @@ from torch import nn
 
 from pipeline.errors import UserError
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.mxnet.initializers import network
-from pipeline.models.mxnet.resnet import random_images
-from pipeline.models.registry import numbers_of
-from pipeline.models.resnet import sequence
+from pipeline.zoo.mxnet.initializers import network
+from pipeline.zoo.mxnet.resnet import random_images
+from pipeline.zoo.registry import numbers_of
+from pipeline.zoo.resnet import sequence
 
 MakeLayers = Mapping[str, Callable[[], nn.Module]]  # by name, in order
 RELU, DROPOUT = partial(nn.ReLU, inplace=True), partial(nn.Dropout, 0.5)

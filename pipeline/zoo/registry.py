@@ -1,6 +1,6 @@
 """Registry of models. To add one, write a function that returns a `LayeredModel` and list it here.
 
-The settings read this module, so it does not import torch; `pipeline.models.make_model` builds the models. A family
+The settings read this module, so it does not import torch; `pipeline.zoo.make_model` builds the models. A family
 lists only its common members, and the others are recognised by their numbers: `resnet56` is built like `resnet20`.
 """
 
@@ -34,7 +34,7 @@ class Model(RegistryEntry):
     is_stateful: bool = False
 
 
-_RESNET, _BERT = "pipeline.models.resnet:resnet", "pipeline.models.bert:configured"
+_RESNET, _BERT = "pipeline.zoo.resnet:resnet", "pipeline.zoo.bert:configured"
 
 MODELS: dict[str, Model] = {
     "resnet18": Model(entry_point=_RESNET, help="11 million parameters in 8 residual blocks", task="resnet"),
@@ -45,7 +45,7 @@ MODELS: dict[str, Model] = {
     **dict.fromkeys(
         ("resnet20", "resnet110"),
         Model(
-            entry_point="pipeline.models.zoo.resnet:basic",
+            entry_point="pipeline.zoo.cifar.resnet:basic",
             help="CIFAR ResNet with 16 to 64 channels; any depth of 6n + 2",
             task="resnet",
             depths=(6, 2),
@@ -53,21 +53,21 @@ MODELS: dict[str, Model] = {
         ),
     ),
     "resnet164-bottleneck": Model(
-        entry_point="pipeline.models.zoo.resnet:bottleneck",
+        entry_point="pipeline.zoo.cifar.resnet:bottleneck",
         help="CIFAR ResNet with bottleneck blocks, up to 256 channels; any depth of 9n + 2",
         task="resnet",
         depths=(9, 2),
         options=("norm",),
     ),
     "choco-resnet20": Model(
-        entry_point="pipeline.models.zoo.resnet:choco",
+        entry_point="pipeline.zoo.cifar.resnet:choco",
         help="ChocoSGD's CIFAR ResNet; it has bottleneck blocks from `choco-resnet44` on",
         task="resnet",
         depths=(6, 2),
         options=("norm",),
     ),
     "wrn-28-10": Model(
-        entry_point="pipeline.models.zoo.wrn:wide_resnet",
+        entry_point="pipeline.zoo.cifar.wrn:wide_resnet",
         help="Wide ResNet for small images, widening factor 10; any depth of 6n + 4, any width",
         task="resnet",
         depths=(6, 4),
@@ -76,7 +76,7 @@ MODELS: dict[str, Model] = {
     **dict.fromkeys(
         [f"vgg{depth}{norm}" for depth in (11, 13, 16, 19) for norm in ("", "_bn")],
         Model(
-            entry_point="pipeline.models.zoo.alexnet_vgg:vgg",
+            entry_point="pipeline.zoo.cifar.alexnet_vgg:vgg",
             help="VGG for small images, with one linear layer; `_bn`: with BatchNorm",
             task="resnet",
         ),
@@ -84,21 +84,21 @@ MODELS: dict[str, Model] = {
     **dict.fromkeys(
         [f"choco-vgg{depth}{norm}" for depth in (11, 13, 16, 19) for norm in ("", "_bn")],
         Model(
-            entry_point="pipeline.models.zoo.alexnet_vgg:choco_vgg",
+            entry_point="pipeline.zoo.cifar.alexnet_vgg:choco_vgg",
             help="ChocoSGD's VGG for small images, with three linear layers",
             task="resnet",
             options=("dropout",),
         ),
     ),
     "alexnet": Model(
-        entry_point="pipeline.models.zoo.alexnet_vgg:alexnet",
+        entry_point="pipeline.zoo.cifar.alexnet_vgg:alexnet",
         help="AlexNet for small images, with one linear layer",
         task="resnet",
     ),
     **dict.fromkeys(
         ("densenet-bc-100-12", "densenet-bc-190-40"),
         Model(
-            entry_point="pipeline.models.zoo.densenet:densenet",
+            entry_point="pipeline.zoo.cifar.densenet:densenet",
             help="DenseNet-BC for small images; any depth of 6n + 4, any growth rate",
             task="resnet",
             depths=(6, 4),
@@ -106,13 +106,13 @@ MODELS: dict[str, Model] = {
         ),
     ),
     "preresnet110": Model(
-        entry_point="pipeline.models.zoo.preresnet:basic",
+        entry_point="pipeline.zoo.cifar.preresnet:basic",
         help="pre-activation CIFAR ResNet; any depth of 6n + 2",
         task="resnet",
         depths=(6, 2),
     ),
     "preresnet164-bottleneck": Model(
-        entry_point="pipeline.models.zoo.preresnet:bottleneck",
+        entry_point="pipeline.zoo.cifar.preresnet:bottleneck",
         help="pre-activation CIFAR ResNet with bottleneck blocks; any depth of 9n + 2",
         task="resnet",
         depths=(9, 2),
@@ -120,26 +120,26 @@ MODELS: dict[str, Model] = {
     **dict.fromkeys(
         ("resnext-29-8x64", "resnext-29-16x64"),
         Model(
-            entry_point="pipeline.models.zoo.resnext:resnext",
+            entry_point="pipeline.zoo.cifar.resnext:resnext",
             help="ResNeXt for small images, 8 or 16 groups of 64 channels; any depth of 9n + 2, any cardinality",
             task="resnet",
             depths=(9, 2),
         ),
     ),
     "mxnet-resnet50": Model(
-        entry_point="pipeline.models.mxnet.resnet:resnet",
+        entry_point="pipeline.zoo.mxnet.resnet:resnet",
         help="MXNet's `resnet` (pre-activation); 18 to 269 layers, or 6n + 2 for images of up to 28 pixels",
         task="resnet",
         depths=(1, 0),
     ),
     "mxnet-resnet50-v1": Model(
-        entry_point="pipeline.models.mxnet.resnet_v1:resnet_v1",
+        entry_point="pipeline.zoo.mxnet.resnet_v1:resnet_v1",
         help="MXNet's `resnet-v1`; depths as for `mxnet-resnet50`",
         task="resnet",
         depths=(1, 0),
     ),
     "mxnet-resnext50": Model(
-        entry_point="pipeline.models.mxnet.resnet_v1:resnext",
+        entry_point="pipeline.zoo.mxnet.resnet_v1:resnext",
         help="MXNet's `resnext` with 32 groups; depths as for `mxnet-resnet50`",
         task="resnet",
         depths=(1, 0),
@@ -147,40 +147,40 @@ MODELS: dict[str, Model] = {
     **dict.fromkeys(
         ("mxnet-vgg11", "mxnet-vgg13", "mxnet-vgg16", "mxnet-vgg19"),
         Model(
-            entry_point="pipeline.models.mxnet.alexnet_vgg:vgg",
+            entry_point="pipeline.zoo.mxnet.alexnet_vgg:vgg",
             help="MXNet's `vgg`: the paper's, for ImageNet",
             task="resnet",
         ),
     ),
     "mxnet-alexnet": Model(
-        entry_point="pipeline.models.mxnet.alexnet_vgg:alexnet", help="MXNet's `alexnet`, for ImageNet", task="resnet"
+        entry_point="pipeline.zoo.mxnet.alexnet_vgg:alexnet", help="MXNet's `alexnet`, for ImageNet", task="resnet"
     ),
     "mxnet-googlenet": Model(
-        entry_point="pipeline.models.mxnet.inception:googlenet",
+        entry_point="pipeline.zoo.mxnet.inception:googlenet",
         help="MXNet's `googlenet`, without BatchNorm",
         task="resnet",
     ),
     "mxnet-inception-v3": Model(
-        entry_point="pipeline.models.mxnet.inception:inception_v3",
+        entry_point="pipeline.zoo.mxnet.inception:inception_v3",
         help="MXNet's `inception-v3`, for images of 299 pixels",
         task="resnet",
     ),
     "mxnet-mobilenet": Model(
-        entry_point="pipeline.models.mxnet.mobilenet:mobilenet", help="MXNet's `mobilenet` (v1)", task="resnet"
+        entry_point="pipeline.zoo.mxnet.mobilenet:mobilenet", help="MXNet's `mobilenet` (v1)", task="resnet"
     ),
     "mxnet-mobilenetv2": Model(
-        entry_point="pipeline.models.mxnet.mobilenet:mobilenet_v2", help="MXNet's `mobilenetv2`", task="resnet"
+        entry_point="pipeline.zoo.mxnet.mobilenet:mobilenet_v2", help="MXNet's `mobilenetv2`", task="resnet"
     ),
     "mxnet-lenet": Model(
-        entry_point="pipeline.models.mxnet.alexnet_vgg:lenet", help="MXNet's `lenet`, for small images", task="resnet"
+        entry_point="pipeline.zoo.mxnet.alexnet_vgg:lenet", help="MXNet's `lenet`, for small images", task="resnet"
     ),
     "mxnet-mlp": Model(
-        entry_point="pipeline.models.mxnet.alexnet_vgg:mlp", help="MXNet's `mlp`, for small images", task="resnet"
+        entry_point="pipeline.zoo.mxnet.alexnet_vgg:mlp", help="MXNet's `mlp`, for small images", task="resnet"
     ),
     "bert-base": Model(entry_point=_BERT, help="110 million parameters in 12 layers", task="bert"),
     "bert-large": Model(entry_point=_BERT, help="335 million parameters in 24 layers", task="bert"),
     "lstm-2-200": Model(
-        entry_point="pipeline.models.lstm:lstm",
+        entry_point="pipeline.zoo.lstm:lstm",
         help="LSTM language model with 2 layers of 200 units, trained with truncated BPTT; any depth, any width",
         task="bert",
         depths=(1, 0),
@@ -188,7 +188,7 @@ MODELS: dict[str, Model] = {
         is_stateful=True,
     ),
     "bert": Model(entry_point=_BERT, help="BERT with the shape in `config`: a name, a JSON file, or JSON"),
-    "mlp": Model(entry_point="pipeline.models.mlp:mlp", help="equal linear layers, for benches and tests"),
+    "mlp": Model(entry_point="pipeline.zoo.mlp:mlp", help="equal linear layers, for benches and tests"),
 }
 TORCHVISION = "torchvision:"  # the prefix of torchvision's own classification models
 SMALL = 64  # pixels; images up to this side get a stem without downsampling

@@ -13,9 +13,9 @@ from torch import nn
 from torchvision.models.resnet import Bottleneck
 
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.models.registry import numbers_of
-from pipeline.models.resnet import cifar_stem, classifier_head, residual, residual_layers
-from pipeline.models.zoo.common import small_image_model
+from pipeline.zoo.cifar.common import small_image_model
+from pipeline.zoo.registry import numbers_of
+from pipeline.zoo.resnet import cifar_stem, classifier_head, residual, residual_layers
 
 WIDTHS = (256, 512, 1024)
 

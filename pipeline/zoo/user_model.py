@@ -33,7 +33,7 @@ from pipeline.errors import UserError
 from pipeline.models.global_rng import seeded
 from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.models.module_copies import tensors_of
-from pipeline.models.registry import TORCHVISION
+from pipeline.zoo.registry import TORCHVISION
 
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 

@@ -18,11 +18,11 @@ from pipeline.models import (
     build_whole,
     full_state,
     load_full_state,
-    make_model,
     named_parameters,
 )
-from pipeline.models.bert import TIES, reference_cut, transformers_config
-from pipeline.models.bert_config import NAMED, BertShape, read_shape
+from pipeline.zoo import make_model
+from pipeline.zoo.bert import TIES, reference_cut, transformers_config
+from pipeline.zoo.bert_config import NAMED, BertShape, read_shape
 
 SIZES = {
     "vocab_size": 50,

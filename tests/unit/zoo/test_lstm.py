@@ -32,11 +32,12 @@ from pipeline.datasets.nlp.language_modeling import (
     words,
 )
 from pipeline.errors import UserError
-from pipeline.models import build_whole, full_state, make_model
+from pipeline.models import build_whole, full_state
 from pipeline.models.criterion import NextWord
-from pipeline.models.lstm import LstmLayer
 from pipeline.settings import Settings, check_text_model
 from pipeline.stage.stage import StageOptions
+from pipeline.zoo import make_model
+from pipeline.zoo.lstm import LstmLayer
 from tests.conftest import shared_data, thorough
 from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, cuts
 from tests.project.test_bench import run

@@ -23,9 +23,9 @@ from torchvision.models.resnet import conv1x1, conv3x3
 from typing_extensions import override
 
 from pipeline.models.layered import Block, LayeredModel, Tensors
-from pipeline.models.registry import numbers_of
-from pipeline.models.resnet import initialise, sequence
-from pipeline.models.zoo.common import small_image_model
+from pipeline.zoo.cifar.common import small_image_model
+from pipeline.zoo.registry import numbers_of
+from pipeline.zoo.resnet import initialise, sequence
 
 BOTTLENECK = 4  # channels between a layer's two convolutions, in multiples of the growth rate
 COMPRESSION = 2  # what a transition divides the channels by
