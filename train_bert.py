@@ -22,9 +22,9 @@ from heturun import recipe_task, run_recipe
 from pipeline import datasets
 from pipeline.api.recipe import Load
 from pipeline.cli import parse_bert
-from pipeline.data.sampler import sequential_order
 from pipeline.datasets.nlp.wordpiece import read_tokens
 from pipeline.errors import UserError
+from pipeline.loading.sampler import sequential_order
 from pipeline.models.criterion import BertPretraining, NextWord
 from pipeline.settings import Settings, check_text_model
 from pipeline.train.plan import Task

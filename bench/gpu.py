@@ -36,7 +36,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from pipeline.cluster.devices import configure_cuda
 from pipeline.core.trace import Recorder
-from pipeline.data.loader import InputSupply, TargetSupply
+from pipeline.loading.loader import InputSupply, TargetSupply
 from pipeline.models import build_blocks, build_whole, tie
 from pipeline.models.criterion import BertPretraining, Classification, Criterion
 from pipeline.models.layered import LayeredModel

@@ -30,13 +30,13 @@ from torchvision.transforms import v2
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import TrainSampler
 from pipeline.datasets.base import Split
 from pipeline.datasets.recordio.files import RecordWriter, open_records
 from pipeline.datasets.recordio.images import record_split
 from pipeline.datasets.recordio.packing import Encoding, encode_records, list_images
 from pipeline.datasets.vision.imagefolder import NORMALISE, treatments
+from pipeline.loading.loader import MicrobatchFeed
+from pipeline.loading.sampler import TrainSampler
 
 SIDE, BATCH = 224, 32
 

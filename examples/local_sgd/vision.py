@@ -29,11 +29,11 @@ from pipeline.compat.sgd_for_vision import log_format
 from pipeline.compat.sgd_for_vision.launch import LaunchPlan, plan_launch
 from pipeline.compat.sgd_for_vision.translate import CIFAR, parse, translate, translate_error
 from pipeline.core.io.stdout import print_line
-from pipeline.data.sampler import TrainSampler
 from pipeline.datasets.base import Options, Splits
 from pipeline.datasets.transforms import Normalise
 from pipeline.datasets.vision.cifar import CIFAR10, load_variant
 from pipeline.errors import UserError
+from pipeline.loading.sampler import TrainSampler
 from pipeline.models.criterion import NO_LOG_LINES, Classification
 from pipeline.train.evaluate import evaluate
 from pipeline.train.plan import Task

@@ -38,8 +38,6 @@ from pipeline.compat.mxnet.translate import (
     translate_error,
 )
 from pipeline.core.io.stdout import print_line
-from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import TrainSampler
 from pipeline.datasets.base import Labels, Split, Splits
 from pipeline.datasets.images import Images, TensorImages
 from pipeline.datasets.recordio.augment import Augmentation
@@ -47,6 +45,8 @@ from pipeline.datasets.recordio.files import find_files, open_records
 from pipeline.datasets.recordio.images import record_split
 from pipeline.datasets.vision.fashion_mnist import read_idx
 from pipeline.errors import UserError
+from pipeline.loading.loader import MicrobatchFeed
+from pipeline.loading.sampler import TrainSampler
 from pipeline.models import LayeredModel
 from pipeline.models.criterion import NO_LOG_LINES, Classification
 from pipeline.train.lr.large_batch import batches_per_update

@@ -29,10 +29,10 @@ from pipeline.api.sampling import share_run, with_sampler
 from pipeline.api.task import make_task
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, logging_rank
-from pipeline.datasets.collate import Collate
-from pipeline.datasets.counting import Count
-from pipeline.datasets.user_sampler import Loaded, unwrap_loader
 from pipeline.errors import UserError
+from pipeline.loading.collate import Collate
+from pipeline.loading.counting import Count
+from pipeline.loading.user_sampler import Loaded, unwrap_loader
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.layered import LayeredModel
 from pipeline.models.replay.batch import Loss

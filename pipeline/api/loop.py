@@ -45,14 +45,14 @@ from pipeline.checkpointing.resume import ResumeState
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
 from pipeline.core.log import get_logger, logging_rank
-from pipeline.data.epochs import DataPosition
 from pipeline.datasets.base import Split
-from pipeline.datasets.collate import Collate, Collator
-from pipeline.datasets.counting import Count
-from pipeline.datasets.seeding import TRAIN, VALIDATION
 from pipeline.datasets.user_batches import BatchSource, UserData, prepare_data, prepare_own_batches
-from pipeline.datasets.user_sampler import Loaded, unwrap_loader
 from pipeline.errors import UserError
+from pipeline.loading.collate import Collate, Collator
+from pipeline.loading.counting import Count
+from pipeline.loading.epochs import DataPosition
+from pipeline.loading.seeding import TRAIN, VALIDATION
+from pipeline.loading.user_sampler import Loaded, unwrap_loader
 from pipeline.models.global_rng import kept_torch_generators
 from pipeline.models.modes import training_mode
 from pipeline.models.replay.batch import Loss

@@ -17,9 +17,9 @@ from typing_extensions import override
 
 from pipeline.api.cut import cut
 from pipeline.core.plugins import load_object
-from pipeline.data.loader import Batch, Key, Samples
 from pipeline.datasets.base import Split, Splits
 from pipeline.errors import UserError
+from pipeline.loading.loader import Batch, Key, Samples
 from pipeline.models.boundary import caller, from_inputs
 from pipeline.models.criterion import BertPretraining, Criterion, TensorSums
 from pipeline.models.layered import Tensors, as_tuple

@@ -8,9 +8,9 @@ from functools import partial
 from typing import Any
 
 from pipeline.checkpointing.resume import ResumeState
-from pipeline.datasets.seeding import generator_lock
-from pipeline.datasets.user_sampler import Loaded, SamplerOrder
 from pipeline.errors import UserError
+from pipeline.loading.seeding import generator_lock
+from pipeline.loading.user_sampler import Loaded, SamplerOrder
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.train.plan import sampler_order

@@ -14,13 +14,13 @@ from pipeline.api.cut import cut_for_run, prepare_for_trials, trial_conditions
 from pipeline.api.evaluation import named_sets, output_split, validation_split
 from pipeline.cluster.world import World
 from pipeline.datasets.base import Split
-from pipeline.datasets.collate import Collate
-from pipeline.datasets.counting import Count
-from pipeline.datasets.seeding import TRAIN, VALIDATION
 from pipeline.datasets.user_batches import UserData, prepare_data
 from pipeline.datasets.user_dataset import PairComponent, PairReader
-from pipeline.datasets.user_sampler import held_out_samples, unwrap_loader
 from pipeline.errors import UserError
+from pipeline.loading.collate import Collate
+from pipeline.loading.counting import Count
+from pipeline.loading.seeding import TRAIN, VALIDATION
+from pipeline.loading.user_sampler import held_out_samples, unwrap_loader
 from pipeline.models.criterion import Classification
 from pipeline.models.labels import IGNORE_INDEX
 from pipeline.models.layered import LayeredModel

@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 
 from pipeline.checkpointing.migrations import migrate_settings
 from pipeline.core.log import get_logger
-from pipeline.data.epochs import DataPosition
-from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
+from pipeline.loading.epochs import DataPosition
+from pipeline.loading.sampler import TrainSampler
 from pipeline.settings import Settings, default_settings, option
 from pipeline.zoo.bert_config import read_shape, shape_of
 

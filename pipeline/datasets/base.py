@@ -18,10 +18,10 @@ from torch import Tensor
 
 from pipeline.core.log import get_logger
 from pipeline.core.stateless_rng import draw
-from pipeline.data.loader import Key, Samples
-from pipeline.datasets.streams import StreamReader
-from pipeline.datasets.user_sampler import SamplerOrder
 from pipeline.errors import UserError
+from pipeline.loading.loader import Key, Samples
+from pipeline.loading.streams import StreamReader
+from pipeline.loading.user_sampler import SamplerOrder
 
 logger = get_logger(__name__)
 

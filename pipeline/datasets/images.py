@@ -8,10 +8,10 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from pipeline.data.loader import Key, Locatable
 from pipeline.datasets.base import epoch_and_index, generator_for
 from pipeline.datasets.transforms import BatchNormaliser, Chain, Image, Step, to_tensor
 from pipeline.errors import UserError
+from pipeline.loading.loader import Key, Locatable
 
 
 @dataclass(frozen=True, eq=False)

@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable
 
 from pipeline.core.log import get_logger
-from pipeline.data.loader import Batch, Key, MicrobatchFeed, Samples
-from pipeline.data.sampler import TrainSampler, sequential_order
 from pipeline.datasets.base import Split
+from pipeline.loading.loader import Batch, Key, MicrobatchFeed, Samples
+from pipeline.loading.sampler import TrainSampler, sequential_order
 
 logger = get_logger(__name__)
 

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from pipeline.data.loader import Key
 from pipeline.datasets.base import Labels, Options, Split, Splits, epoch_and_index, generator_for
 from pipeline.errors import UserError
+from pipeline.loading.loader import Key
 
 IGNORE = -1  # the label of a token that is not to be predicted, as in pipeline/datasets/nlp/bert_shards.py
 PAD, UNK, CLS, SEP, MASK, FIRST_WORD = range(6)

@@ -22,16 +22,16 @@ from torch.utils.data import DataLoader, TensorDataset, get_worker_info
 
 from pipeline.core.log import get_logger
 from pipeline.core.stateless_rng import draw
-from pipeline.data.loader import Batch, Key
-from pipeline.data.read_retry import read_sample
 from pipeline.datasets.base import Split, epoch_and_index
-from pipeline.datasets.collate import Collate, Collator
-from pipeline.datasets.counting import Count, checked_count, choose_count, log_if_guessed
-from pipeline.datasets.seeding import TRAIN, VALIDATION, generator_lock, seeded_for_sample
-from pipeline.datasets.streams import StreamReader, is_stream, validation_samples
 from pipeline.datasets.user_dataset import REPEATED_SAMPLES, KeptHalves, same_values
-from pipeline.datasets.user_sampler import held_out_samples, unwrap_loader
 from pipeline.errors import UserError
+from pipeline.loading.collate import Collate, Collator
+from pipeline.loading.counting import Count, checked_count, choose_count, log_if_guessed
+from pipeline.loading.loader import Batch, Key
+from pipeline.loading.read_retry import read_sample
+from pipeline.loading.seeding import TRAIN, VALIDATION, generator_lock, seeded_for_sample
+from pipeline.loading.streams import StreamReader, is_stream, validation_samples
+from pipeline.loading.user_sampler import held_out_samples, unwrap_loader
 from pipeline.models.replay.batch import BatchFormat, Loss, check_loss
 from pipeline.models.replay.trial import ON_CPU, Conditions
 

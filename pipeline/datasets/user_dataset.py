@@ -3,7 +3,7 @@
     def points(seed):                                         map-style data sets of (input, label):
         return TensorDataset(x, y), TensorDataset(u, v)       one to train on and, optionally, one to validate on
 
-The function and every `__getitem__` run with seeded global generators (pipeline/datasets/seeding.py), so all ranks
+The function and every `__getitem__` run with seeded global generators (pipeline/loading/seeding.py), so all ranks
 get the same split and the same samples. Labels keep their dtype and shape. A sample may also be a dict of one input
 and a `label`, and a data set may be iterable (streams.py). A function may also return `Splits`, whose
 inputs and labels are read separately: the last stage then need not decode images.
@@ -24,11 +24,12 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset, get_worker_info
 
 from pipeline.core.plugins import load_plugin
-from pipeline.data.loader import Batch, Key
-from pipeline.data.sampler import ENDLESS
 from pipeline.datasets.base import Options, Split, Splits, epoch_and_index
-from pipeline.datasets.collate import is_numbers
-from pipeline.datasets.seeding import (
+from pipeline.errors import UserError
+from pipeline.loading.collate import is_numbers
+from pipeline.loading.loader import Batch, Key
+from pipeline.loading.sampler import ENDLESS
+from pipeline.loading.seeding import (
     TRAIN,
     VALIDATION,
     SeededSamples,
@@ -36,8 +37,7 @@ from pipeline.datasets.seeding import (
     seeded_for_loading,
     seeded_for_sample,
 )
-from pipeline.datasets.streams import StreamReader, is_stream, validation_samples
-from pipeline.errors import UserError
+from pipeline.loading.streams import StreamReader, is_stream, validation_samples
 
 VALIDATION_KEYS = ("val", "validation", "valid", "test")  # of a dict of data sets, in the order of preference
 REPEATED_SAMPLES = 16  # are read twice at the start, to see that their labels are repeatable

@@ -55,8 +55,8 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "Chosen": "FilteredNames",
         "meant": "did_you_mean",
     },
-    "pipeline.data.loader": {"Placed": "Locatable"},
-    "pipeline.data.sampler": {"Plan": "TrainSampler", "order_of_text": "sequential_order"},
+    "pipeline.loading.loader": {"Placed": "Locatable"},
+    "pipeline.loading.sampler": {"Plan": "TrainSampler", "order_of_text": "sequential_order"},
     "pipeline.datasets.base": {"existing_folder": "existing_directory", "given_folder": "required_data_dir"},
     "pipeline.datasets.images": {"Stored": "TensorImages"},
     "pipeline.datasets.nlp.bert_samples": {

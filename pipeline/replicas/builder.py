@@ -19,9 +19,9 @@ from typing import Any, cast
 from torch import Tensor
 
 from pipeline.core.peers import Group
-from pipeline.data.batch_dispatch import BatchDispatcher
-from pipeline.data.epochs import Segments
-from pipeline.data.sampler import TrainSampler
+from pipeline.loading.batch_dispatch import BatchDispatcher
+from pipeline.loading.epochs import Segments
+from pipeline.loading.sampler import TrainSampler
 from pipeline.replicas.background import BackgroundRunner, InlineRunner
 from pipeline.replicas.carrier import Carrier, mixes_on_device
 from pipeline.replicas.comm_overlap import EarlyGradients

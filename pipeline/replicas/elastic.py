@@ -27,11 +27,11 @@ from torch import Tensor
 from pipeline.coordination.rpc.errors import JobOver
 from pipeline.coordination.rpc.retry import Backoff
 from pipeline.core.peers import Group, endpoint_in
-from pipeline.data.batch_assignment import BatchAssignment
-from pipeline.data.batch_dispatch import BatchDispatcher, DispatchedSampler
-from pipeline.data.epochs import Segments
-from pipeline.data.sampler import TrainSampler
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, PeerLost
+from pipeline.loading.batch_assignment import BatchAssignment
+from pipeline.loading.batch_dispatch import BatchDispatcher, DispatchedSampler
+from pipeline.loading.epochs import Segments
+from pipeline.loading.sampler import TrainSampler
 from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic_group import ElasticGroup, Endpoint
 from pipeline.replicas.health import ReplicaHealth

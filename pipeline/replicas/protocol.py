@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 
-from pipeline.data.batch_assignment import BatchAssignment
+from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.stage.executor import Reducer, WeightMixer
 
 

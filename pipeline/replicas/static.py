@@ -15,9 +15,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.core.sections import Sections
-from pipeline.data.batch_assignment import BatchAssignment, StaticBatchIndices
-from pipeline.data.epochs import Segments
-from pipeline.data.sampler import TrainSampler
+from pipeline.loading.batch_assignment import BatchAssignment, StaticBatchIndices
+from pipeline.loading.epochs import Segments
+from pipeline.loading.sampler import TrainSampler
 from pipeline.replicas.buffers import SharedBuffers
 from pipeline.replicas.collectives import StaticCollectives
 from pipeline.replicas.early_stop import BatchGate

@@ -5,7 +5,7 @@ Only last stages know losses. One of them, the logging rank, prints; the others 
     synchronous      all make the same updates, so their sums are all-reduced whenever a line is due
     asynchronous     each sends its sums when it has some; a line shows what has arrived by then
 
-The job's overall progress needs no exchange: it follows from the global batch index (`data/batch_assignment.py`).
+The job's overall progress needs no exchange: it follows from the global batch index (`loading/batch_assignment.py`).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from torch import Tensor
 from pipeline.core.config.base import FIT
 from pipeline.core.io.encoding import finite
 from pipeline.core.log import STDOUT, get_logger
-from pipeline.data.epochs import StepSchedule
+from pipeline.loading.epochs import StepSchedule
 from pipeline.models.criterion import INPUT_TOKENS, Criterion
 from pipeline.report.divergence import DivergenceCheck
 from pipeline.report.log_format import add_sums, metrics_line

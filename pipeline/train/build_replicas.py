@@ -11,9 +11,9 @@ from time import perf_counter, sleep
 from typing import Any, cast
 
 from pipeline.core.attempt import current_attempt
-from pipeline.data.epochs import Segments
-from pipeline.data.sampler import TrainSampler, interleaved_sampler
 from pipeline.errors import UserError
+from pipeline.loading.epochs import Segments
+from pipeline.loading.sampler import TrainSampler, interleaved_sampler
 from pipeline.models.layered import LayeredModel
 from pipeline.replicas.background import ThreadRunner
 from pipeline.replicas.buffers import SharedBuffers

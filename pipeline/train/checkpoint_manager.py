@@ -36,8 +36,8 @@ from pipeline.checkpointing.store import CheckpointStore
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.log import get_logger
 from pipeline.core.startup import startup_phase
-from pipeline.data.epochs import DataPosition
 from pipeline.errors import UserError, attempt
+from pipeline.loading.epochs import DataPosition
 from pipeline.models.layered import owner_of
 from pipeline.models.origins import BASE
 from pipeline.replicas.collectives import Collectives

@@ -20,9 +20,9 @@ from torch import Tensor
 from pipeline.core.log import get_logger
 from pipeline.core.startup import report_progress
 from pipeline.core.stateless_rng import draw
-from pipeline.data.loader import Comparable
-from pipeline.data.read_retry import read_sample
 from pipeline.errors import UserError
+from pipeline.loading.loader import Comparable
+from pipeline.loading.read_retry import read_sample
 from pipeline.replicas.collectives import Collectives
 from pipeline.train.plan import Split, Task, is_stream
 

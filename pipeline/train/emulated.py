@@ -11,10 +11,10 @@ from numpy.typing import NDArray
 
 from pipeline.core.actions import Op
 from pipeline.core.stateless_rng import draw
-from pipeline.data.loader import Batch, Key
 from pipeline.hetero.emulator.model import EmulatedBlock, EmulatedCriterion, emulated_model, samples
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock, SleepClock
 from pipeline.hetero.emulator.spec import Emulation, parse_emulate
+from pipeline.loading.loader import Batch, Key
 from pipeline.models.profile_file import BlockCost
 from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer

@@ -35,8 +35,8 @@ from pipeline.core.extra_arguments import HOST_DIRECTORY, PROBE
 from pipeline.core.log import get_logger
 from pipeline.core.options.value_parsers import is_path
 from pipeline.core.plugins import is_plugin
-from pipeline.data.loader import Batch, BatchReadable, Samples
-from pipeline.datasets.seeding import TRAIN, seeded_for_sample
+from pipeline.loading.loader import Batch, BatchReadable, Samples
+from pipeline.loading.seeding import TRAIN, seeded_for_sample
 from pipeline.models.origins import checksum
 from pipeline.models.quantised import prepare_for_training
 from pipeline.models.replay.cut import CutModel

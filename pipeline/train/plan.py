@@ -20,15 +20,15 @@ from pipeline.core.actions import Op
 from pipeline.core.config.base import FIT
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.core.sections import Partitions, Sections
-from pipeline.data.epochs import START_OF_DATA, DataPosition, StepSchedule
-from pipeline.data.loader import Samples
-from pipeline.data.non_iid import InterleavedOrder, shares, whole_batches
-from pipeline.data.sampler import ENDLESS, EpochOrder, Tail, TrainSampler, sequential_order
-from pipeline.datasets.user_sampler import SamplerOrder
 from pipeline.errors import UserError
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.legacy.renamed import renamed_fields, renamed_keywords
+from pipeline.loading.epochs import START_OF_DATA, DataPosition, StepSchedule
+from pipeline.loading.loader import Samples
+from pipeline.loading.non_iid import InterleavedOrder, shares, whole_batches
+from pipeline.loading.sampler import ENDLESS, EpochOrder, Tail, TrainSampler, sequential_order
+from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.criterion import Criterion
 from pipeline.models.layered import LayeredModel, Tensors
 from pipeline.models.min_batch_size import least_samples

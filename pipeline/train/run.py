@@ -23,10 +23,10 @@ from pipeline.core.clock_offset import HostClock
 from pipeline.core.config.training import PlacementConfig
 from pipeline.core.io.stdout import print_line as print_line  # released scripts import it from here
 from pipeline.core.log import STDOUT, get_logger, logging_rank
-from pipeline.data.loader import Samples
-from pipeline.datasets.seeding import TRAIN, VALIDATION, SeededSamples, seeded_for_sample
 from pipeline.errors import Fenced, PeerLost, Preempted, TooFewReplicas, UserError
 from pipeline.hetero.slowdowns import Slowdowns
+from pipeline.loading.loader import Samples
+from pipeline.loading.seeding import TRAIN, VALIDATION, SeededSamples, seeded_for_sample
 from pipeline.placement import Place
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.report.recording import Recording, write_recording

@@ -21,12 +21,12 @@ from typing_extensions import override
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.checkpointing.snapshots import Snapshots
 from pipeline.core.host_data import is_host_data
-from pipeline.data.batch_assignment import BatchAssignment
-from pipeline.data.epochs import START_OF_DATA, DataPosition, Segments, StepSchedule
-from pipeline.data.loader import InputSupply, TargetSupply
-from pipeline.data.sampler import ENDLESS, TrainSampler
 from pipeline.errors import Fenced, UserError, attempt
 from pipeline.hetero.slowdowns import Slowdowns
+from pipeline.loading.batch_assignment import BatchAssignment
+from pipeline.loading.epochs import START_OF_DATA, DataPosition, Segments, StepSchedule
+from pipeline.loading.loader import InputSupply, TargetSupply
+from pipeline.loading.sampler import ENDLESS, TrainSampler
 from pipeline.models.boundary import from_host_data, to_host_data
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.outputs import OutputRecorder

@@ -13,9 +13,9 @@ from pipeline.checkpointing.directory import find_latest
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.core.log import get_logger
 from pipeline.core.startup import report_progress
-from pipeline.data.epochs import START_OF_DATA, DataPosition
-from pipeline.datasets.streams import Bookmark, StreamReader
 from pipeline.errors import UserError, attempt
+from pipeline.loading.epochs import START_OF_DATA, DataPosition
+from pipeline.loading.streams import Bookmark, StreamReader
 from pipeline.models.replay.criterion import WeightedMean
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.json_state import decode, encode

@@ -4,7 +4,7 @@
                                      │                              └─ log, validate, checkpoint
                                      └─ Executor.run: forward, backward, reduce, optimizer.step(), after_update ...
 
-A segment is the training between two sync points of the step schedule (`pipeline/data/epochs.py`); the pipeline stays
+A segment is the training between two sync points of the step schedule (`loading/epochs.py`); the pipeline stays
 full throughout it, also across epochs. Every rank runs the same code. Static and elastic replicas share the interface
 `pipeline.replicas.protocol.Replicas`; the few other differences test `is_elastic`.
 """
@@ -21,10 +21,10 @@ from typing_extensions import override
 
 from pipeline.coordination.rpc.errors import JobOver
 from pipeline.core.log import get_logger
-from pipeline.data.batch_assignment import BatchAssignment
-from pipeline.data.epochs import DataPosition
-from pipeline.data.loader import InputSupply, MicrobatchSampler, TargetSupply
 from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas, UserError, attempt
+from pipeline.loading.batch_assignment import BatchAssignment
+from pipeline.loading.epochs import DataPosition
+from pipeline.loading.loader import InputSupply, MicrobatchSampler, TargetSupply
 from pipeline.report.log_format import metrics_line
 from pipeline.report.metrics_logger import run_name
 from pipeline.report.training_log import NullTrainingLog, SynchronousExchange, TrainingLog

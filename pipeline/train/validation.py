@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 import torch
 
-from pipeline.data.loader import InputSupply, MicrobatchFeed
+from pipeline.loading.loader import InputSupply, MicrobatchFeed
 from pipeline.schedules.orders import Program
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import forward_only

@@ -20,20 +20,20 @@ from pipeline.cluster.world import World
 from pipeline.core.actions import Handlers
 from pipeline.core.attempt import current_attempt
 from pipeline.core.trace import Recorder, shift
-from pipeline.data.batch_assignment import BatchAssignment
-from pipeline.data.epochs import DataPosition, Segments
-from pipeline.data.loader import (
+from pipeline.errors import UserError
+from pipeline.hetero.emulator.device import EmulatedDevice
+from pipeline.hetero.slowdowns import Slowdowns
+from pipeline.hetero.straggler import Straggler, make_straggler, slowed
+from pipeline.loading.batch_assignment import BatchAssignment
+from pipeline.loading.epochs import DataPosition, Segments
+from pipeline.loading.loader import (
     DeviceNormalisable,
     MicrobatchFeed,
     MicrobatchSampler,
     Samples,
 )
-from pipeline.data.loader_tuning import LoadingMonitor, default_loader_workers
-from pipeline.data.sampler import TrainSampler, ValidationSampler
-from pipeline.errors import UserError
-from pipeline.hetero.emulator.device import EmulatedDevice
-from pipeline.hetero.slowdowns import Slowdowns
-from pipeline.hetero.straggler import Straggler, make_straggler, slowed
+from pipeline.loading.loader_tuning import LoadingMonitor, default_loader_workers
+from pipeline.loading.sampler import TrainSampler, ValidationSampler
 from pipeline.models.min_batch_size import has_batch_norm
 from pipeline.replicas.collectives import Collectives
 from pipeline.report.live_stats import LiveStats

@@ -7,13 +7,13 @@ import pytest
 import torch
 
 from pipeline.cluster.nccl_check import round_trip
-from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.loader_tuning import MAX_ELASTIC_WORKERS
-from pipeline.data.sampler import TrainSampler
 from pipeline.datasets.base import Labels, Split, Splits
 from pipeline.datasets.images import Images, TensorImages
 from pipeline.datasets.recordio.augment import Augmentation
 from pipeline.datasets.transforms import Chain, Normalise, PadAndCrop
+from pipeline.loading.loader import MicrobatchFeed
+from pipeline.loading.loader_tuning import MAX_ELASTIC_WORKERS
+from pipeline.loading.sampler import TrainSampler
 from pipeline.stage.run_ahead import MAX_QUEUED_FORWARDS
 from tests import simulated_gpu
 from tests.conftest import thorough

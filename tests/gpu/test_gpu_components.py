@@ -9,11 +9,11 @@ import torch
 from torch import nn
 
 from pipeline.core.actions import Action, Op
-from pipeline.data.loader import MicrobatchFeed
 from pipeline.errors import PeerOverdue, UserError
 from pipeline.hetero.parse import parse_profile
 from pipeline.hetero.straggler import make_straggler
 from pipeline.hetero.throttled_transport import throttled
+from pipeline.loading.loader import MicrobatchFeed
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.placement import Place
 from pipeline.replicas.background import ThreadRunner

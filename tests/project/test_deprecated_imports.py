@@ -86,8 +86,8 @@ def test_an_old_entry_point_runs(path, option):
 def test_renamed_fields_and_keywords_keep_their_old_names():
     from pipeline.core.catalogue import CatalogueEntry
 
-    from pipeline.data.sampler import TrainSampler
     from pipeline.datasets.registry import DatasetEntry
+    from pipeline.loading.sampler import TrainSampler
     from pipeline.models.criterion import Classification, LogFormat
 
     @dataclass(frozen=True, kw_only=True)

@@ -35,19 +35,19 @@ LAYERS: dict[str, str] = {
     "transport": "core",
     "coordination": "core cluster",
     "sync": "core schedules",
-    "data": "core models transport coordination",
+    "loading": "core models transport coordination stage",
     "stage": "core schedules models transport",
-    "report": "core models data",
-    "checkpointing": "core cluster settings models data stage replicas zoo",
-    "simulation": "core schedules models transport coordination sync data placement stage report replicas hetero",
+    "report": "core models loading",
+    "checkpointing": "core cluster settings models loading stage replicas zoo",
+    "simulation": "core schedules models transport coordination sync loading placement stage report replicas hetero",
     "hetero": "core models transport placement",
-    "datasets": "core data models stage",
+    "datasets": "core loading models",
     "legacy": "*",
     "analysis": "*",
     "api": "*",
-    "replicas": "core placement sync coordination cluster stage transport data report",
+    "replicas": "core placement sync coordination cluster stage transport loading report",
     "train": (
-        "core placement settings cluster schedules models transport coordination sync data stage hetero report "
+        "core placement settings cluster schedules models transport coordination sync loading stage hetero report "
         "checkpointing replicas datasets planning zoo"
     ),
     "cli": "*",
@@ -69,7 +69,7 @@ PURE = names(
     coordination.state.reply_cache coordination.state.work_queue core.actions core.clock_offset core.io.encoding
     core.io.safe_parse core.lazy_import core.options.flags core.peers core.registry
     core.stateless_rng core.topologies.matchings core.topologies.matrices core.topologies.registry
-    core.topologies.static core.topologies.time_varying data.epochs data.non_iid data.sampler errors
+    core.topologies.static core.topologies.time_varying loading.epochs loading.non_iid loading.sampler errors
     hetero.emulator.spec hetero.parse hetero.slowdowns zoo.bert models.boundary models.criterion
     legacy.members legacy.renamed
     models.forward_code models.layered models.min_batch_size zoo.mlp models.module_copies zoo.mxnet

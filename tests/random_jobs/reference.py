@@ -11,7 +11,7 @@ from typing import NamedTuple
 import torch
 from torch.nn.utils import clip_grad_norm_
 
-from pipeline.data.sampler import epoch_order
+from pipeline.loading.sampler import epoch_order
 from tests.random_jobs import models, outputs
 from tests.random_jobs.data import collate, sampled_order, training_rows
 from tests.random_jobs.drawing import GLOBAL_BATCH, num_pipelines

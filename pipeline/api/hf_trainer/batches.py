@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from pipeline.datasets.counting import Count, LabelCount
+from pipeline.loading.counting import Count, LabelCount
 from pipeline.models.replay.rows import Rows
 
 SAMPLES = "heturun_samples"  # the key of `_Samples` in a batch

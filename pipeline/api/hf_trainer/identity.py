@@ -13,7 +13,7 @@ from torch.utils.data import IterableDataset
 
 from pipeline.api.hf_trainer.batches import microbatch
 from pipeline.api.hf_trainer.loss import TrainerLoss
-from pipeline.datasets.seeding import TRAIN, seeded_for_sample
+from pipeline.loading.seeding import TRAIN, seeded_for_sample
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.trial import Conditions
 from pipeline.train.computation import Computation, ModuleForward, describe_computation

@@ -36,9 +36,9 @@ from pipeline.checkpointing.snapshots import Snapshots
 from pipeline.cluster.signals import current_watch
 from pipeline.cluster.world import World
 from pipeline.core.log import STDOUT, get_logger, logging_rank
-from pipeline.datasets.counting import Count
 from pipeline.datasets.user_batches import UserData, prepare_own_batches
 from pipeline.errors import PeerLost, Preempted, TooFewReplicas, UserError
+from pipeline.loading.counting import Count
 from pipeline.models.replay.released import Released
 from pipeline.models.tensor_access import tensors_in
 from pipeline.replicas.collectives import StaticCollectives

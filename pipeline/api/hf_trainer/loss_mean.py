@@ -29,8 +29,8 @@ from typing_extensions import override
 from pipeline.api.hf_trainer.batches import Division, GlobalBatch, microbatch
 from pipeline.api.hf_trainer.loss import TrainerLoss
 from pipeline.core.log import get_logger
-from pipeline.datasets.counting import Count, LabelCount, checked_count, choose_count
 from pipeline.errors import UserError
+from pipeline.loading.counting import Count, LabelCount, checked_count, choose_count
 from pipeline.models.global_rng import kept_generators, seeded
 from pipeline.models.probe import Probe
 from pipeline.models.replay.batch import loss_and_metrics

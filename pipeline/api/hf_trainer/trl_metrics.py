@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from pipeline.api.own_module import replaced
-from pipeline.datasets.counting import Count
+from pipeline.loading.counting import Count
 
 TOKENS = "num_tokens"  # a running total
 RULES = {  # class -> metric -> "min", "max", or what it is a mean over

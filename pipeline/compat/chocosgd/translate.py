@@ -32,9 +32,9 @@ from pipeline.compat.chocosgd.sync_options import (
 )
 from pipeline.compat.flag_table import ParsedArgs, check_flags
 from pipeline.core.options.flags import option
-from pipeline.data.non_iid import parse_data_partition
-from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
+from pipeline.loading.non_iid import parse_data_partition
+from pipeline.loading.sampler import TrainSampler
 
 KEEP_ALL = 1_000_000  # a --keep that retains every checkpoint
 PIECEWISE_FLAGS = ("lr_fields", "lr_scale_indicators", *ONE_CYCLE, *CONVEX)

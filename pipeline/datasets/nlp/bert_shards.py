@@ -30,9 +30,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 from typing_extensions import override
 
-from pipeline.data.loader import Key
 from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, required_data_dir
 from pipeline.errors import UserError
+from pipeline.loading.loader import Key
 
 IGNORE = -1  # the label of a token that is not to be predicted
 INPUT_KEYS = ("input_ids", "segment_ids", "input_mask")

@@ -20,9 +20,9 @@ import torch
 from torch import Tensor
 
 from pipeline.core.io.text_files import open_text
-from pipeline.data.loader import Key
 from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, required_data_dir
 from pipeline.errors import UserError
+from pipeline.loading.loader import Key
 
 UNKNOWN, PADDING, END = "<unk>", "<pad>", "<eos>"
 IGNORE = -1  # the target beyond the end of a short window

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from pipeline.data.sampler import epoch_order
 from pipeline.errors import UserError
+from pipeline.loading.sampler import epoch_order
 
 
 def part_by_bytes(offsets: NDArray[np.int64], size: int, *, part: int, parts: int) -> slice:

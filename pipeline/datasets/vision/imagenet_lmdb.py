@@ -26,13 +26,13 @@ import torch
 from numpy.typing import NDArray
 from PIL import Image as Pillow
 
-from pipeline.data.loader import Key
 from pipeline.datasets.base import Options, Split, Splits, epoch_and_index, required_data_dir
 from pipeline.datasets.image_io import decode, to_rgb
 from pipeline.datasets.images import Images
 from pipeline.datasets.transforms import Step
 from pipeline.datasets.vision.imagefolder import treatments
 from pipeline.errors import UserError
+from pipeline.loading.loader import Key
 
 NUM_CLASSES = 1000  # counting them would read the whole file
 KEYS, LENGTH = b"__keys__", b"__len__"  # entries that are no samples

@@ -26,9 +26,9 @@ from pipeline.coordination.rpc.messages import JobRules, SuspectServer
 from pipeline.coordination.rpc.serializer import JSON_SERIALIZER, Serializer
 from pipeline.core.peers import SERVERS, is_server
 from pipeline.core.stateless_rng import draw
-from pipeline.data.epochs import Segments, StepSchedule
-from pipeline.data.sampler import TrainSampler
 from pipeline.errors import PeerOverdue
+from pipeline.loading.epochs import Segments, StepSchedule
+from pipeline.loading.sampler import TrainSampler
 from pipeline.placement import Place
 from pipeline.simulation.events.coordinator import ReplaceableCoordinator, VirtualClient, VirtualCoordinator
 from pipeline.simulation.events.engine import Engine, Machine

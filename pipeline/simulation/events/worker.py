@@ -17,12 +17,12 @@ from pipeline.coordination.rpc.errors import JobOver
 from pipeline.coordination.rpc.messages import Hello, JobRules
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.peers import server
-from pipeline.data.batch_assignment import BatchAssignment
-from pipeline.data.epochs import Segments
-from pipeline.data.sampler import TrainSampler
 from pipeline.errors import CoordinatorLost, Fenced, PeerOverdue, TooFewReplicas
 from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.straggler import Straggler, slowed
+from pipeline.loading.batch_assignment import BatchAssignment
+from pipeline.loading.epochs import Segments
+from pipeline.loading.sampler import TrainSampler
 from pipeline.placement import Place
 from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.builder import ReplicaBuilder, ReplicaOptions, Runtime, SectionParts, StageParts

@@ -16,8 +16,8 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.core.sections import Sections
-from pipeline.data.epochs import Segments
-from pipeline.data.sampler import TrainSampler
+from pipeline.loading.epochs import Segments
+from pipeline.loading.sampler import TrainSampler
 from pipeline.replicas.mixers import NullMixer
 from pipeline.replicas.static import StaticReplicas
 from pipeline.simulation.events.engine import Engine

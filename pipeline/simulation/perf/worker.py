@@ -24,9 +24,9 @@ from typing_extensions import override
 
 from pipeline.core.actions import BACKWARD_SHARES, Action, Handlers, Op
 from pipeline.core.stateless_rng import shuffled
-from pipeline.data.batch_assignment import BatchAssignment
 from pipeline.hetero.slowdowns import SLOWED
 from pipeline.hetero.straggler import Straggler, slowed
+from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.placement import Place
 from pipeline.schedules.orders import Program, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec

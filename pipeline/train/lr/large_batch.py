@@ -21,7 +21,7 @@ from types import MappingProxyType
 
 from pipeline.core.config.optimizer import LearningRateConfig, OptimizerConfig
 from pipeline.core.log import STDOUT, get_logger
-from pipeline.data.epochs import StepSchedule
+from pipeline.loading.epochs import StepSchedule
 from pipeline.settings import Settings
 
 logger = get_logger(__name__, rank_zero_only=True)

@@ -25,8 +25,8 @@ from typing import Any, NamedTuple
 from torch.optim.lr_scheduler import CosineAnnealingLR, OneCycleLR, ReduceLROnPlateau
 
 from pipeline.core.log import get_logger
-from pipeline.data.sampler import ENDLESS
 from pipeline.errors import UserError
+from pipeline.loading.sampler import ENDLESS
 from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.bound import BoundOptimizer, set_rate
 from pipeline.train.plan import RunPlan, Task

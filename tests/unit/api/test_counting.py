@@ -10,7 +10,7 @@ from safetensors.torch import save_model
 from torch import nn
 
 import heturun
-from pipeline.datasets.counting import LabelCount, choose_count
+from pipeline.loading.counting import LabelCount, choose_count
 
 IDS = torch.randint(3, 20, (8, 24), generator=torch.Generator().manual_seed(0))
 IS_PADDING = torch.arange(24) >= torch.arange(2, 10)[:, None]

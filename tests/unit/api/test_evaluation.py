@@ -14,8 +14,8 @@ from torch import nn
 from torch.testing import assert_close
 
 import heturun
-from pipeline.data.epochs import Segments, StepSchedule
 from pipeline.errors import UserError
+from pipeline.loading.epochs import Segments, StepSchedule
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.train.best_weights import BestWeights
 from pipeline.train.stateful import States

@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 import heturun
-from pipeline.data.sampler import ValidationSampler
 from pipeline.errors import UserError
+from pipeline.loading.sampler import ValidationSampler
 from pipeline.planning.microbatch_count import fitting_count
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.tiny_llama import llama, train_threads

@@ -15,8 +15,8 @@ from torch.utils.data import default_collate
 
 import heturun
 from pipeline.api.options import resolve_options
-from pipeline.data.epochs import DataPosition
-from pipeline.data.sampler import TrainSampler, interleaved_sampler
+from pipeline.loading.epochs import DataPosition
+from pipeline.loading.sampler import TrainSampler, interleaved_sampler
 from tests.conftest import ROOT
 from tests.helpers.short_batch_script import Endless, InOrder, Net, batches, mean_loss, plain_loop, samples, sgd
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads

@@ -16,10 +16,10 @@ from torch.utils.data import DataLoader, DistributedSampler, SubsetRandomSampler
 
 import heturun
 from pipeline.api.options import resolve_options
-from pipeline.datasets import user_sampler
-from pipeline.datasets.collate import Collator
-from pipeline.datasets.user_sampler import SamplerOrder
 from pipeline.errors import UserError
+from pipeline.loading import user_sampler
+from pipeline.loading.collate import Collator
+from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.train.lr.schedules import make_learning_rate
 from tests.helpers.model_families import FAMILIES
 from tests.helpers.tiny_tokenizer import tiny_tokenizer

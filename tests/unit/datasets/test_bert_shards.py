@@ -15,11 +15,11 @@ import pytest
 import torch
 
 from pipeline import datasets
-from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import TrainSampler, ValidationSampler
 from pipeline.datasets.nlp.bert_shards import IGNORE, KEYS, Shards, WikiInputs
 from pipeline.datasets.synthetic import CLS, FIRST_WORD, MASK, SEP
 from pipeline.errors import UserError
+from pipeline.loading.loader import MicrobatchFeed
+from pipeline.loading.sampler import TrainSampler, ValidationSampler
 from tests.conftest import thorough
 
 LENGTH, PREDICTIONS, VOCABULARY = 16, 4, 100

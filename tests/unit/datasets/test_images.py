@@ -16,8 +16,6 @@ from PIL import Image, ImageCms
 from torchvision.transforms import v2
 
 from pipeline import datasets
-from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import TrainSampler
 from pipeline.datasets.base import Split, generator_for
 from pipeline.datasets.image_io import read_rgb, to_rgb
 from pipeline.datasets.recordio.files import RecordWriter
@@ -25,6 +23,8 @@ from pipeline.datasets.recordio.record import ImageRecord, pack
 from pipeline.datasets.transforms import PadAndCrop, RandomFlip, RandomResizedCrop, RandomRotation
 from pipeline.datasets.vision.cifar import CIFAR10, CIFAR100, Variant
 from pipeline.errors import UserError
+from pipeline.loading.loader import MicrobatchFeed
+from pipeline.loading.sampler import TrainSampler
 from tests.conftest import shared_data
 
 Maker = Callable[[Path], dict[str, Any]]

@@ -25,8 +25,6 @@ from hypothesis import strategies as st
 from PIL import Image
 
 from pipeline import datasets
-from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import TrainSampler
 from pipeline.datasets.base import generator_for
 from pipeline.datasets.recordio.augment import (
     MEAN,
@@ -43,6 +41,8 @@ from pipeline.datasets.recordio.index_files import ListEntry, list_line, read_li
 from pipeline.datasets.recordio.record import ImageRecord, pack, unpack
 from pipeline.datasets.recordio.sharding import RoundBatches, part_by_bytes, part_by_index
 from pipeline.errors import UserError
+from pipeline.loading.loader import MicrobatchFeed
+from pipeline.loading.sampler import TrainSampler
 from tests.conftest import ROOT, shared_data
 
 JPEG = bytes.fromhex("ffd8ffd9")

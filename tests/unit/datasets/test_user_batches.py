@@ -13,12 +13,12 @@ from torch import nn
 from torch.utils.data import IterableDataset
 
 from pipeline.cluster.world import join_world
-from pipeline.data.sampler import ENDLESS
-from pipeline.datasets import streams
 from pipeline.datasets.base import Splits
-from pipeline.datasets.streams import StreamReader
 from pipeline.datasets.user_batches import prepare_data
 from pipeline.errors import UserError
+from pipeline.loading import streams
+from pipeline.loading.sampler import ENDLESS
+from pipeline.loading.streams import StreamReader
 from pipeline.models.replay.criterion import WeightedMean
 from pipeline.models.replay.cut import cut
 from pipeline.train.data_check import fingerprint, same_labels

@@ -17,10 +17,10 @@ import torch
 from torch.utils.data import random_split
 
 from pipeline import datasets
-from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import TrainSampler
 from pipeline.datasets import user_dataset
 from pipeline.errors import UserError
+from pipeline.loading.loader import MicrobatchFeed
+from pipeline.loading.sampler import TrainSampler
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.train.data_check import check_same_data, fingerprint, same_labels
 from pipeline.train.run import with_seeded_samples

@@ -13,8 +13,8 @@ from pipeline.coordination.groups.events import Form, Ready
 from pipeline.coordination.groups.policy import Rules
 from pipeline.coordination.groups.scheduler import GroupScheduler
 from pipeline.core.peers import COUNTS
-from pipeline.data.epochs import DataPosition
-from pipeline.data.sampler import TrainSampler, interleaved_sampler
+from pipeline.loading.epochs import DataPosition
+from pipeline.loading.sampler import TrainSampler, interleaved_sampler
 from pipeline.models.criterion import Classification
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import heturun

@@ -12,7 +12,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline.data.epochs import StepSchedule
+from pipeline.loading.epochs import StepSchedule
 from pipeline.models.criterion import Classification
 from pipeline.report.training_log import AsynchronousExchange, SynchronousExchange, TrainingLog, line_due
 from tests.helpers.log_capture import logged_lines

@@ -10,8 +10,8 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
-from pipeline.data.sampler import epoch_order
 from pipeline.errors import UserError
+from pipeline.loading.sampler import epoch_order
 from pipeline.models.layered import build_whole, full_state
 from pipeline.settings import Settings
 from tests.helpers.threaded_jobs import train_here

@@ -14,8 +14,8 @@ import torch.nn.functional as F
 import heturun
 from pipeline.checkpointing.migrations import migrate_settings
 from pipeline.checkpointing.resume import ResumeState
-from pipeline.data.epochs import START_OF_DATA
 from pipeline.errors import UserError
+from pipeline.loading.epochs import START_OF_DATA
 from pipeline.placement import grid
 from pipeline.train.plan import plan_run
 from pipeline.train.startup import describe_run

@@ -11,8 +11,8 @@ from pipeline.analysis.plan import simulate_proposal
 from pipeline.checkpointing.migrations import restore_settings
 from pipeline.checkpointing.resume import check_same, resume_invariants
 from pipeline.cli import parse_resnet
-from pipeline.data.sampler import TrainSampler, interleaved_sampler
 from pipeline.errors import UserError
+from pipeline.loading.sampler import TrainSampler, interleaved_sampler
 from pipeline.models.profile_file import BlockCost
 from pipeline.placement import rgpu
 from pipeline.planning.batch_sizes import proposals_with_batch_sizes

@@ -19,8 +19,8 @@ from pipeline.checkpointing import background, dcp
 from pipeline.checkpointing.directory import checkpoints
 from pipeline.cluster import signals
 from pipeline.coordination.state.work_queue import WorkQueue
-from pipeline.data.epochs import Segments, StepSchedule
 from pipeline.errors import Preempted, UserError
+from pipeline.loading.epochs import Segments, StepSchedule
 from pipeline.replicas.early_stop import BatchGate
 from pipeline.settings import Settings
 from pipeline.stage.stage import Stage

@@ -19,8 +19,8 @@ from torch.optim import lr_scheduler as schedulers
 import heturun
 from pipeline.api.options import resolve_options
 from pipeline.checkpointing import dcp, manifest, selection
-from pipeline.datasets import streams
 from pipeline.errors import UserError
+from pipeline.loading import streams
 from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train import data_check
 from tests.conftest import thorough

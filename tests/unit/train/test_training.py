@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from safetensors.torch import load_file
 
 from pipeline.checkpointing import dcp
-from pipeline.data.epochs import StepSchedule
 from pipeline.errors import UserError
+from pipeline.loading.epochs import StepSchedule
 from pipeline.models.layered import build_whole, load_full_state
 from pipeline.zoo.mlp import mlp
 from tests.conftest import thorough

@@ -20,7 +20,6 @@ from torch import Tensor, nn
 
 import train_bert
 from pipeline import datasets
-from pipeline.data.sampler import TrainSampler, ValidationSampler, sequential_order
 from pipeline.datasets.nlp.language_modeling import (
     IGNORE,
     BpttInputs,
@@ -32,6 +31,7 @@ from pipeline.datasets.nlp.language_modeling import (
     words,
 )
 from pipeline.errors import UserError
+from pipeline.loading.sampler import TrainSampler, ValidationSampler, sequential_order
 from pipeline.models import build_whole, full_state
 from pipeline.models.criterion import NextWord
 from pipeline.settings import Settings, check_text_model

@@ -26,9 +26,9 @@ from torch import Tensor
 from torch.utils.data import DataLoader, default_collate, get_worker_info
 from torch.utils.data._utils import signal_handling
 
-from pipeline.data.read_retry import read_sample
-from pipeline.data.sampler import EMPTY_KEY
 from pipeline.errors import SampleReadError, UserError
+from pipeline.loading.read_retry import read_sample
+from pipeline.loading.sampler import EMPTY_KEY
 from pipeline.models.criterion import Criterion
 from pipeline.transport.protocol import Tensors
 

@@ -23,8 +23,8 @@ from torch.utils._pytree import tree_map_only
 from typing_extensions import override
 
 from pipeline.core.log import get_logger
-from pipeline.datasets.seeding import seeded_for_loading
 from pipeline.errors import UserError
+from pipeline.loading.seeding import seeded_for_loading
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.labels import IGNORE_INDEX
 from pipeline.models.replay.batch import Loss, input_and_label

@@ -18,8 +18,8 @@ from dataclasses import dataclass
 import torch
 
 from pipeline.coordination.rpc.client_api import ClientApi
-from pipeline.data.sampler import TrainSampler
 from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas
+from pipeline.loading.sampler import TrainSampler
 from pipeline.transport.protocol import Transport
 
 END, ABANDONED = -1, -2

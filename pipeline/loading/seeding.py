@@ -17,7 +17,7 @@ import torch
 from torch.utils.data import get_worker_info
 
 from pipeline.core.stateless_rng import draw
-from pipeline.data.loader import Batch, Key, Locatable, Samples
+from pipeline.loading.loader import Batch, Key, Locatable, Samples
 from pipeline.models.global_rng import forked_generators, seeded
 from pipeline.stage.rng import GENERATOR_LOCK
 

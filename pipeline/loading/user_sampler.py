@@ -20,10 +20,10 @@ from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler, Subset, default_collate
 
 from pipeline.core.stateless_rng import draw
-from pipeline.datasets.collate import Collate
-from pipeline.datasets.seeding import generator_lock, seeded_for_loading
-from pipeline.datasets.streams import is_stream
 from pipeline.errors import UserError
+from pipeline.loading.collate import Collate
+from pipeline.loading.seeding import generator_lock, seeded_for_loading
+from pipeline.loading.streams import is_stream
 
 SHARED_INDICES = 1 << 21  # of all epochs together; the coordinator keeps them for pipelines that join later
 _MESSAGE_CHARACTERS = 1 << 19  # half of what the coordinator accepts

@@ -7,9 +7,9 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipeline.data.non_iid import InterleavedOrder, parse_data_partition, shares, whole_batches
-from pipeline.data.sampler import TrainSampler
 from pipeline.errors import UserError
+from pipeline.loading.non_iid import InterleavedOrder, parse_data_partition, shares, whole_batches
+from pipeline.loading.sampler import TrainSampler
 
 LABELS = torch.arange(1003) % 10
 

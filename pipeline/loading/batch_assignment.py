@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Protocol
 
-from pipeline.data.epochs import Segments
-from pipeline.data.loader import MicrobatchSampler
-from pipeline.data.sampler import TrainSampler
+from pipeline.loading.epochs import Segments
+from pipeline.loading.loader import MicrobatchSampler
+from pipeline.loading.sampler import TrainSampler
 
 
 class BatchIndexSource(Protocol):

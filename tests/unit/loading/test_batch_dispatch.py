@@ -6,9 +6,9 @@ from concurrent.futures import Future
 
 import pytest
 
-from pipeline.data.batch_dispatch import BatchDispatcher, DispatchedSampler
-from pipeline.data.sampler import TrainSampler
 from pipeline.errors import CoordinatorLost, Fenced
+from pipeline.loading.batch_dispatch import BatchDispatcher, DispatchedSampler
+from pipeline.loading.sampler import TrainSampler
 from pipeline.transport.local import local_transports
 
 

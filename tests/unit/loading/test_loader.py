@@ -20,9 +20,9 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from pipeline.data.loader import Key, MicrobatchFeed, can_use_shared_memory
-from pipeline.data.sampler import TrainSampler, ValidationSampler, epoch_order, shard
 from pipeline.errors import SampleReadError, UserError
+from pipeline.loading.loader import Key, MicrobatchFeed, can_use_shared_memory
+from pipeline.loading.sampler import TrainSampler, ValidationSampler, epoch_order, shard
 from tests.conftest import ROOT, thorough
 
 
@@ -328,8 +328,8 @@ def test_feed_works_with_a_temp_directory_too_long_for_a_socket_path(
 
 READ_LARGE = """
 import torch
-from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import ValidationSampler
+from pipeline.loading.loader import MicrobatchFeed
+from pipeline.loading.sampler import ValidationSampler
 class Large:
     def __len__(self): return 8
     def __getitem__(self, key): return (torch.full((1 << 18,), float(key[1])),)
@@ -353,9 +353,9 @@ def test_feed_works_with_shared_memory_smaller_than_a_microbatch() -> None:
 
 KILL_A_WORKER = """
 import multiprocessing, os, signal, sys
-from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import TrainSampler
-from tests.unit.data.test_loader import Numbers
+from pipeline.loading.loader import MicrobatchFeed
+from pipeline.loading.sampler import TrainSampler
+from tests.unit.loading.test_loader import Numbers
 if __name__ == "__main__":
     feed = MicrobatchFeed(Numbers(100), TrainSampler(size=100, batch_size=2), workers=2)
     reading = iter(feed)

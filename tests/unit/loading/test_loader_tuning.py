@@ -4,7 +4,7 @@ import pytest
 
 from pipeline.cluster.rank_info import RankInfo
 from pipeline.cluster.world import World
-from pipeline.data.loader_tuning import LoadingMonitor, default_loader_workers
+from pipeline.loading.loader_tuning import LoadingMonitor, default_loader_workers
 from pipeline.placement import Placement, grid, rcpu
 from pipeline.train.worker import input_ranks
 

@@ -12,13 +12,13 @@ import pytest
 import torch
 from PIL import Image
 
-from pipeline.data import read_retry
-from pipeline.data.loader import MicrobatchFeed
-from pipeline.data.sampler import ValidationSampler
-from pipeline.datasets.collate import Collator
 from pipeline.datasets.image_io import read_rgb
 from pipeline.datasets.user_batches import BatchSource
 from pipeline.errors import SampleReadError, UserError
+from pipeline.loading import read_retry
+from pipeline.loading.collate import Collator
+from pipeline.loading.loader import MicrobatchFeed
+from pipeline.loading.sampler import ValidationSampler
 
 
 @pytest.fixture(autouse=True)

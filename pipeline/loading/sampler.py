@@ -31,9 +31,9 @@ from typing_extensions import override
 
 from pipeline.core.shares import proportional_shares
 from pipeline.core.stateless_rng import draw
-from pipeline.data.epochs import START_OF_DATA, DataPosition
 from pipeline.errors import UserError
 from pipeline.legacy.renamed import renamed_fields
+from pipeline.loading.epochs import START_OF_DATA, DataPosition
 
 ENDLESS = 10**12  # the size of a stream that has no length
 EMPTY_KEY = (-1, -1)  # the only key of an empty micro-batch; a list without keys ends the data

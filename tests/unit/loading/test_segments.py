@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline.data.epochs import Segments, StepSchedule
-from pipeline.data.sampler import TrainSampler, epoch_order
+from pipeline.loading.epochs import Segments, StepSchedule
+from pipeline.loading.sampler import TrainSampler, epoch_order
 from pipeline.schedules.pipeline_spec import PipelineSpec
 
 

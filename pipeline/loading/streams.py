@@ -25,9 +25,9 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from pipeline.core.log import get_logger
-from pipeline.data.sampler import ENDLESS
-from pipeline.datasets.seeding import TRAIN, VALIDATION, generator_lock, seeded_for_sample
 from pipeline.errors import UserError
+from pipeline.loading.sampler import ENDLESS
+from pipeline.loading.seeding import TRAIN, VALIDATION, generator_lock, seeded_for_sample
 
 logger = get_logger(__name__, rank_zero_only=True)
 

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.core.log import get_logger
-from pipeline.data.loader import check_same_shapes
 from pipeline.errors import UserError
+from pipeline.loading.loader import check_same_shapes
 
 logger = get_logger(__name__, rank_zero_only=True)
 

@@ -1,1 +1,0 @@
-"""Samplers, the step schedule and the data loader: which samples a pipeline reads, when, and how they are fetched."""
