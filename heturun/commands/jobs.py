@@ -9,9 +9,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from heturun.commands.parser import subcommand_parser
-from heturun.host.keys import read_key
-from heturun.host.state import SavedState, saved_states, state_roots
-from heturun.host.stored_job import record_beside
+from heturun.replan.host.keys import read_key
+from heturun.replan.host.state import SavedState, saved_states, state_roots
+from heturun.replan.host.stored_job import record_beside
 from pipeline.core.io.formatting import align_columns, human_bytes
 from pipeline.core.options.argparser import Parser
 from pipeline.errors import UserError

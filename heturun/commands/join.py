@@ -16,13 +16,13 @@ from pathlib import Path
 
 from heturun.commands.parser import subcommand_parser
 from heturun.commands.run import working_directory
-from heturun.host.assignment import HostConfig
-from heturun.host.keys import read_key
-from heturun.host.service import WAIT_S, HostService, ServiceOptions
 from heturun.launch.cluster_config import this_machine
 from heturun.launch.hosts import num_gpus
 from heturun.launch.process_plan import common_environment, value_of
 from heturun.launch.script_options import with_variable_flags, without_layout_flags
+from heturun.replan.host.assignment import HostConfig
+from heturun.replan.host.keys import read_key
+from heturun.replan.host.service import WAIT_S, HostService, ServiceOptions
 from pipeline.cluster.channel import split_address
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.core.extra_arguments import USER_ARGS, arguments_in

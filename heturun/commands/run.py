@@ -136,7 +136,7 @@ def main(argv: Sequence[str]) -> int:
         print(table(plan), flush=True)
         return memory(plan)
     if options.replan:
-        from heturun.launch.supervisor.relaunch import relaunch_job
+        from heturun.replan.relaunch import relaunch_job
 
         return relaunch_job(plan, options, guessed=options.guesses_layout)
     from heturun.launch.supervisor.job import run_job

@@ -39,13 +39,13 @@ from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.released import Released
 from pipeline.models.tensor_subclasses import flattened
+from pipeline.replan.attempt_settings import for_this_attempt
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.stage.stage import Stage
 from pipeline.train.output_paths import Output, check_outputs_writable
 from pipeline.train.plan import Task
-from pipeline.train.replanning import for_this_attempt
 from pipeline.train.run import train
 from pipeline.train.run_hooks import RunHooks
 from pipeline.train.startup import set_up_device

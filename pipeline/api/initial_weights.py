@@ -15,7 +15,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from pipeline.checkpointing.snapshots import frozen_to_be_restored
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.world import World
 from pipeline.core.startup import report_progress
@@ -25,6 +24,7 @@ from pipeline.models.quantised import attached_tensors
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.units import named_state
 from pipeline.models.tensor_subclasses import flattened
+from pipeline.replan.snapshots import frozen_to_be_restored
 from pipeline.replicas.collectives import Collectives
 
 TOLERANCE = 1e-4  # of constants that two hosts compute with different rounding

@@ -12,10 +12,10 @@ from pipeline import datasets
 from pipeline.api.recipe_loss import task_with_loss, task_with_module
 from pipeline.cluster.world import join_world, report_failures
 from pipeline.models.criterion import Criterion
+from pipeline.replan.attempt_settings import for_this_attempt
 from pipeline.settings import Settings
 from pipeline.train.emulated import make_emulated
 from pipeline.train.plan import Task
-from pipeline.train.replanning import for_this_attempt
 from pipeline.train.run import deadline, log_on_rank_zero, train, use_threads
 from pipeline.zoo import make_model
 from pipeline.zoo.user_model import UncutModel

@@ -31,7 +31,6 @@ from pipeline.checkpointing.resume import (
     resume_invariants,
 )
 from pipeline.checkpointing.selection import select_checkpoint
-from pipeline.checkpointing.snapshots import Contents, Snapshots
 from pipeline.checkpointing.store import CheckpointStore
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.log import get_logger
@@ -40,6 +39,7 @@ from pipeline.errors import UserError, attempt
 from pipeline.loading.epochs import DataPosition
 from pipeline.models.layered import owner_of
 from pipeline.models.origins import BASE
+from pipeline.replan.snapshots import Contents, Snapshots
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.protocol import Replicas
 from pipeline.replicas.static import StaticReplicas

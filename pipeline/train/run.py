@@ -14,7 +14,6 @@ from typing import Any
 
 import torch
 
-from pipeline.checkpointing.snapshots import Snapshots, snapshots_for
 from pipeline.cluster.cpu_limits import threads_per_worker
 from pipeline.cluster.launcher_client import FINISHED
 from pipeline.cluster.signals import saving_on_signals
@@ -28,13 +27,14 @@ from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.loading.loader import Samples
 from pipeline.loading.seeding import TRAIN, VALIDATION, SeededSamples, seeded_for_sample
 from pipeline.placement import Place
+from pipeline.replan.job_identity import identify_task
+from pipeline.replan.snapshots import Snapshots, snapshots_for
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.report.recording import Recording, write_recording
 from pipeline.report.summary import RankReport, write_reports
 from pipeline.settings import Settings
 from pipeline.stage.rng import python_and_numpy_states
 from pipeline.train.evaluate import evaluate
-from pipeline.train.job_identity import identify_task
 from pipeline.train.plan import Split, Task
 from pipeline.train.preflight import check_weights
 from pipeline.train.profiling.measure import measure

@@ -16,7 +16,6 @@ import torch
 
 from pipeline.checkpointing.googlenet_pooling import with_trained_pooling
 from pipeline.checkpointing.resume import ResumeState, checkpoint_partition
-from pipeline.checkpointing.snapshots import Snapshots
 from pipeline.cluster.devices import configure_cuda
 from pipeline.cluster.malloc_tuning import give_back_freed_memory, keep_freed_memory, keep_large_blocks
 from pipeline.cluster.world import World
@@ -35,6 +34,9 @@ from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.run import count_data_tensors
 from pipeline.models.shared import with_all_ties
 from pipeline.placement import depths_text
+from pipeline.replan.attempt_settings import check_task, for_this_attempt
+from pipeline.replan.snapshots import Snapshots
+from pipeline.replan.workload_report import report_workload
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.report.trackers import check_installed
@@ -60,8 +62,6 @@ from pipeline.train.preflight import check_weights
 from pipeline.train.profiling.memory_check import check_memory, log_memory_estimate
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
-from pipeline.train.profiling.workload_report import report_workload
-from pipeline.train.replanning import check_task, for_this_attempt
 from pipeline.train.run_hooks import RunHooks
 from pipeline.train.schedule_choice import with_schedule
 from pipeline.train.stage_check import check_stages

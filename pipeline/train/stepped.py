@@ -19,7 +19,6 @@ import torch
 from typing_extensions import override
 
 from pipeline.checkpointing.resume import ResumeState
-from pipeline.checkpointing.snapshots import Snapshots
 from pipeline.core.host_data import is_host_data
 from pipeline.errors import Fenced, UserError, attempt
 from pipeline.hetero.slowdowns import Slowdowns
@@ -30,6 +29,7 @@ from pipeline.loading.sampler import ENDLESS, TrainSampler
 from pipeline.models.boundary import from_host_data, to_host_data
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.outputs import OutputRecorder
+from pipeline.replan.snapshots import Snapshots
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.report.training_log import NullTrainingLog

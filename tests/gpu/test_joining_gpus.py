@@ -10,7 +10,7 @@ from pipeline.checkpointing.frozen_weights import FrozenWriter, restore_frozen
 from pipeline.cluster.snapshots.store import SnapshotStore
 from pipeline.models.replay.batch import BatchFormat, default_loss
 from pipeline.models.replay.trial import Conditions
-from pipeline.train.computation import ModuleForward, computation_difference, describe_computation
+from pipeline.replan.computation import ModuleForward, computation_difference, describe_computation
 from tests import simulated_gpu
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from heturun.host.state import SNAPSHOTS
+from heturun.replan.host.state import SNAPSHOTS
 from pipeline.cluster.snapshots.plan import SnapshotId
 from pipeline.cluster.snapshots.store import SnapshotStore
 from pipeline.core.io.atomic_write import file_checksum

@@ -7,7 +7,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from heturun.launch.supervisor.snapshot_keeper import SnapshotKeeper
+from heturun.replan.snapshot_keeper import SnapshotKeeper
 from pipeline.cluster import channel
 from pipeline.cluster.pending_connections import PendingConnections
 from pipeline.cluster.snapshots.handlers import snapshot_handlers

@@ -19,12 +19,12 @@ from typing import Any
 import pytest
 
 from heturun.commands.run import planned
-from heturun.host import requests
-from heturun.host.keys import write_key
 from heturun.launch.console import Console
-from heturun.launch.members import Members
 from heturun.launch.process_plan import plan_job
 from heturun.launch.supervisor.job import Job, fault_policy
+from heturun.replan.host import requests
+from heturun.replan.host.keys import write_key
+from heturun.replan.members import Members
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.errors import UserError
 from pipeline.placement import Placement, rcpu

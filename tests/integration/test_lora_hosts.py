@@ -7,7 +7,7 @@ import pytest
 from safetensors.torch import load_file
 from torch.testing import assert_close
 
-from heturun.host.state import SNAPSHOTS
+from heturun.replan.host.state import SNAPSHOTS
 from pipeline.cluster.snapshots.store import SnapshotStore
 from tests.conftest import thorough
 from tests.helpers.local_hosts import LIMIT_S, local_hosts, wait_until

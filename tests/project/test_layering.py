@@ -48,11 +48,15 @@ LAYERS: dict[str, str] = {
     "replicas": "core placement sync coordination cluster stage transport loading report",
     "train": (
         "core placement settings cluster schedules models transport coordination sync loading stage hetero report "
-        "checkpointing replicas datasets planning zoo"
+        "checkpointing replicas datasets planning zoo replan"
     ),
     "cli": "*",
     "compat": "*",
     "zoo": "core models",
+    "replan": (
+        "core placement settings cluster schedules models transport coordination sync loading stage hetero report "
+        "checkpointing replicas datasets planning zoo train"
+    ),
 }
 # Every package may import these, so they import no other module of `pipeline`.
 RENAMING = names("legacy.members legacy.renamed")
@@ -76,7 +80,7 @@ PURE = names(
     models.partition zoo.resnet models.shared zoo.cifar planning
     report.divergence report.live_stats report.log_format schedules settings stage.batchnorm stage.flight_recorder
     stage.memory_estimate stage.optim.loss_scaler sync analysis.wait_analysis analysis.what_if train.lr.plateau
-    train.plan
+    train.plan replan.planner replan.workload
     """
 )
 WITHOUT_TORCH = names(
@@ -86,7 +90,7 @@ WITHOUT_TORCH = names(
     cluster.rank_info cluster.slurm_env cluster.version_check coordination core errors hetero.emulator.spec
     hetero.parse hetero.slowdowns legacy.members legacy.renamed
     models.profile_file zoo.registry placement planning report.divergence report.live_stats schedules.orders settings
-    stage.memory_estimate sync.comm_ops sync.compression.registry sync.registry
+    stage.memory_estimate sync.comm_ops sync.compression.registry sync.registry replan.planner replan.workload
     """
 )
 IMPURE_MODULES = (
@@ -98,9 +102,9 @@ FILE_ACCESS = ("read_text", "read_bytes", "write_text", "write_bytes", "open_tex
 HETURUN_MAY = ("cluster", "errors", "placement", "core")  # of `pipeline`: no torch
 ALSO_MAY = (
     "pipeline.sync.registry",
-    "pipeline.planning.replan",
-    "pipeline.planning.state_transfer",
-    "pipeline.planning.workload",
+    "pipeline.replan.planner",
+    "pipeline.replan.state_transfer",
+    "pipeline.replan.workload",
     "pipeline.models.profile_file",
 )
 

@@ -59,7 +59,6 @@ from heturun.launch.events import (
     RankOutput,
     Signalled,
 )
-from heturun.launch.members import Members
 from heturun.launch.process_plan import ProcessPlan, value_of
 from heturun.launch.roles import Helper
 from heturun.launch.supervisor.control_server import ControlServer
@@ -82,6 +81,7 @@ from heturun.launch.supervisor.hang_report import format_hang_report
 from heturun.launch.supervisor.root_cause import RootCause
 from heturun.launch.supervisor.snapshot import JobSnapshot, build_snapshot
 from heturun.launch.supervisor.status_server import StatusServer
+from heturun.replan.members import Members
 from pipeline.cluster.channel import ControlMessage
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.launcher_client import COORDINATOR, JOURNAL_VARIABLE

@@ -16,8 +16,8 @@ from pipeline.api.hf_trainer.loss import TrainerLoss
 from pipeline.loading.seeding import TRAIN, seeded_for_sample
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.trial import Conditions
-from pipeline.train.computation import Computation, ModuleForward, describe_computation
-from pipeline.train.job_identity import COMPARED_SAMPLES
+from pipeline.replan.computation import Computation, ModuleForward, describe_computation
+from pipeline.replan.job_identity import COMPARED_SAMPLES
 
 
 def describe_trainer(trainer: Any, loss: TrainerLoss, conditions: Conditions) -> Computation:

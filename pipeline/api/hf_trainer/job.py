@@ -32,7 +32,6 @@ from pipeline.api.lockstep import checksum
 from pipeline.api.loop import Pipeline
 from pipeline.api.options import Options
 from pipeline.api.own_module import replaced
-from pipeline.checkpointing.snapshots import Snapshots
 from pipeline.cluster.signals import current_watch
 from pipeline.cluster.world import World
 from pipeline.core.log import STDOUT, get_logger, logging_rank
@@ -41,6 +40,8 @@ from pipeline.errors import PeerLost, Preempted, TooFewReplicas, UserError
 from pipeline.loading.counting import Count
 from pipeline.models.replay.released import Released
 from pipeline.models.tensor_access import tensors_in
+from pipeline.replan.attempt_settings import for_this_attempt
+from pipeline.replan.snapshots import Snapshots
 from pipeline.replicas.collectives import StaticCollectives
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
@@ -49,7 +50,6 @@ from pipeline.settings import Settings
 from pipeline.train.interrupts import Decision, decide, signal_votes
 from pipeline.train.last_stages import transfer
 from pipeline.train.plan import AMP
-from pipeline.train.replanning import for_this_attempt
 
 logger = get_logger(__name__, rank_zero_only=True)
 

@@ -13,9 +13,9 @@ from time import monotonic
 from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME
 
 from pipeline.api.hf_trainer.job import TrainerJob
-from pipeline.checkpointing.snapshots import Snapshots
 from pipeline.core.options.value_parsers import duration_s
 from pipeline.errors import UserError
+from pipeline.replan.snapshots import Snapshots
 from pipeline.train.stepped import LOOP_STATE
 
 STATE_DIRECTORY = "heturun"  # in checkpoint-N: the stages' weights and optimiser state

@@ -43,16 +43,16 @@ from pipeline.api.job import join_job, report_uncaught_errors
 from pipeline.api.model_files import load_exported
 from pipeline.api.options import resolve_options
 from pipeline.api.own_module import replaced
-from pipeline.checkpointing.snapshots import snapshots_for
 from pipeline.cluster.signals import current_watch, saving_on_signals
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import UserError
 from pipeline.models.global_rng import kept_generators
+from pipeline.replan.attempt_settings import for_this_attempt, trains_once
+from pipeline.replan.job_identity import identify_trainer
+from pipeline.replan.snapshots import snapshots_for
 from pipeline.train.interrupts import Decision
-from pipeline.train.job_identity import identify_trainer
-from pipeline.train.replanning import for_this_attempt, trains_once
 from pipeline.train.startup import set_up_device
 
 logger = get_logger(__name__)

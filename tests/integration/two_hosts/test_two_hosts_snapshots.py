@@ -83,7 +83,7 @@ def test_a_pipeline_survives_a_lost_host_truncated_snapshots_and_a_leaving_host(
             job.wait_for_training(2, 2)
             assert job.numbers(RESUMED, 2) == [previous.step]
 
-            service = max(pid for pid, line in net.processes_in("w1").items() if "heturun.host.service" in line)
+            service = max(pid for pid, line in net.processes_in("w1").items() if "heturun.replan.host.service" in line)
             os.kill(service, signal.SIGTERM)
             job.wait_for_training(3)
             assert job.numbers(RESUMED, 3) == job.numbers(BATCH, 2)[-1:]  # nothing is repeated

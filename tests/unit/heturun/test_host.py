@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from heturun.__main__ import main
-from heturun.host.assignment import Assignment, HostConfig, JobShape
+from heturun.replan.host.assignment import Assignment, HostConfig, JobShape
 from pipeline.core.attempt import Attempt
 from pipeline.errors import UserError
 from pipeline.placement import Placement, rcpu

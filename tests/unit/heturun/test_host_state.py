@@ -12,11 +12,18 @@ from pathlib import Path
 import pytest
 
 from heturun.__main__ import main
-from heturun.host import stored_job
-from heturun.host.keys import read_key, write_key
-from heturun.host.state import SavedState, StateDirectory, link_key_file, state_roots
-from heturun.host.stored_job import StoredJob, job_to_continue, key_digest, read_record, record_beside, write_record
-from heturun.launch.supervisor.snapshot_keeper import SnapshotKeeper
+from heturun.replan.host import stored_job
+from heturun.replan.host.keys import read_key, write_key
+from heturun.replan.host.state import SavedState, StateDirectory, link_key_file, state_roots
+from heturun.replan.host.stored_job import (
+    StoredJob,
+    job_to_continue,
+    key_digest,
+    read_record,
+    record_beside,
+    write_record,
+)
+from heturun.replan.snapshot_keeper import SnapshotKeeper
 from pipeline.errors import UserError
 from tests.helpers.local_hosts import write_snapshot
 from tests.helpers.snapshot_hosts import Hosts

@@ -6,13 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from heturun.host import link_speed
 from heturun.launch.cluster_config import Node
 from heturun.launch.events import Published
-from heturun.launch.member_links import MemberLinks
-from heturun.launch.replanner import Launch, Replanner
+from heturun.replan.host import link_speed
+from heturun.replan.member_links import MemberLinks
+from heturun.replan.replanner import Launch, Replanner
 from pipeline.placement import Placement, rgpu
-from pipeline.planning.workload import WORKLOAD, Layout
+from pipeline.replan.workload import WORKLOAD, Layout
 from tests.unit.planning.test_replan import MB, workload
 
 

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from heturun.launch.supervisor.replan_policy import (
+from heturun.replan.policy import (
     HOST_LOSSES,
     WORKER_LOSSES,
     Cause,

@@ -10,8 +10,8 @@ import pytest
 from pipeline.models.profile_file import BlockCost, Conditions, Profile, ProfiledData, TiedSize
 from pipeline.placement import rgpu
 from pipeline.planning.problem import Strategy
-from pipeline.planning.replan import Offer, predict, replan
-from pipeline.planning.workload import DeviceReport, Layout, Workload
+from pipeline.replan.planner import Offer, predict, replan
+from pipeline.replan.workload import DeviceReport, Layout, Workload
 
 ALLREDUCE = Strategy("1f1b", 1, "allreduce", True, allows_shares=True, allows_unequal=True)
 PREDUCE = Strategy("1f1b", 1, "preduce", False, allows_unequal=True)

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from heturun.launch.replanner import Launch, Replanner
+from heturun.replan.replanner import Launch, Replanner
 from pipeline.models.profile_file import BlockCost, LinkCost
 from pipeline.placement import Placement, rgpu
-from pipeline.planning.workload import Layout
+from pipeline.replan.workload import Layout
 from tests.unit.planning.test_replan import MB, workload
 
 

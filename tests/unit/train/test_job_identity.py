@@ -16,7 +16,7 @@ from torch.optim.lr_scheduler import LambdaLR, SequentialLR, StepLR
 
 import heturun
 from pipeline.core.extra_arguments import PROBE
-from pipeline.train import job_identity
+from pipeline.replan import job_identity
 from tests.conftest import thorough
 from tests.helpers.fit_script import Tied, rows
 

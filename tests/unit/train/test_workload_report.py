@@ -12,16 +12,16 @@ from torch import nn
 import heturun
 from heturun.launch.cluster_config import Node
 from heturun.launch.events import Published
-from heturun.launch.replanner import Launch, Replanner
+from heturun.replan.replanner import Launch, Replanner
 from pipeline.placement import LOCAL, cpu, gpu, grid
-from pipeline.planning.replan import Offer, predict
-from pipeline.planning.workload import DEVICE, DeviceReport, Layout, Workload
+from pipeline.replan.planner import Offer, predict
+from pipeline.replan.workload import DEVICE, DeviceReport, Layout, Workload
+from pipeline.replan.workload_report import device_report, workload_of
 from pipeline.train.emulated import make_emulated
 from pipeline.train.plan import plan_run
 from pipeline.train.profiling import benchmark
 from pipeline.train.profiling.memory_model import MemoryModel, device_memory
 from pipeline.train.profiling.profile_cache import ProfileCache
-from pipeline.train.profiling.workload_report import device_report, workload_of
 from tests.helpers.tiny_task import tiny_settings, tiny_task
 from tests.unit.planning.test_balance import world_of
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from time import perf_counter
 
-from heturun.host import requests
-from heturun.host.assignment import number
+from heturun.replan.host import requests
+from heturun.replan.host.assignment import number
 from pipeline.cluster import channel as wire
 
 FILLER = "filler"  # the request for meaningless bytes

@@ -9,11 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
-from heturun.host import requests
-from heturun.host.assignment import ip_address, name, number
-from heturun.host.stored_job import StoredJob, job_name
 from heturun.launch.cluster_config import GpuSpec, Node
 from heturun.launch.hosts import LOCAL
+from heturun.replan.host import requests
+from heturun.replan.host.assignment import ip_address, name, number
+from heturun.replan.host.stored_job import StoredJob, job_name
 from pipeline.cluster import channel as wire
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST
 

@@ -26,16 +26,12 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple, TypeVar
 
 from heturun.agent.main import LOOPBACK
-from heturun.launch.admission import Member
 from heturun.launch.backends.launchers import LaunchEnded
 from heturun.launch.cluster_config import Node
 from heturun.launch.console import Console
 from heturun.launch.encryption import check_encryption
 from heturun.launch.events import JobEvent, Published, Signalled
-from heturun.launch.member_links import MemberLinks
-from heturun.launch.members import Members
 from heturun.launch.process_plan import ProcessPlan, plan_job, shown
-from heturun.launch.replanner import Launch, Replanner
 from heturun.launch.script_options import with_variable_flags
 from heturun.launch.supervisor.elastic_policy import FaultPolicy
 from heturun.launch.supervisor.grace_period import SAVING_SIGNALS
@@ -48,10 +44,14 @@ from heturun.launch.supervisor.job import (
     private_folder,
     serve_status,
 )
-from heturun.launch.supervisor.replan_policy import Cause, Decision, Ending, ReplanRules, ReplanState, Step
-from heturun.launch.supervisor.replanned_job import REVIEW_S, ReplannedJob
 from heturun.launch.supervisor.snapshot import JobSnapshot
-from heturun.launch.supervisor.snapshot_keeper import SnapshotKeeper
+from heturun.replan.admission import Member
+from heturun.replan.member_links import MemberLinks
+from heturun.replan.members import Members
+from heturun.replan.policy import Cause, Decision, Ending, ReplanRules, ReplanState, Step
+from heturun.replan.replanned_job import REVIEW_S, ReplannedJob
+from heturun.replan.replanner import Launch, Replanner
+from heturun.replan.snapshot_keeper import SnapshotKeeper
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
 from pipeline.core.job_restart import CHECKPOINT_DIRECTORY

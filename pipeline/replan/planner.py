@@ -20,7 +20,7 @@ from pipeline.planning.layout_time import LayoutTimes, Pipelines
 from pipeline.planning.links import message_time
 from pipeline.planning.packing import Packer, candidates, fastest, merit, rectangle
 from pipeline.planning.problem import DeviceKind, PipelinePlan, Problem
-from pipeline.planning.workload import Layout, Workload
+from pipeline.replan.workload import Layout, Workload
 from pipeline.schedules.orders import SCHEDULES
 
 SAME_SPEED = 1.03  # the ratio within which observed speeds count as equal

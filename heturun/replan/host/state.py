@@ -28,8 +28,8 @@ from itertools import count
 from pathlib import Path
 from typing import IO
 
-from heturun.host.keys import write_key
-from heturun.host.stored_job import (
+from heturun.replan.host.keys import write_key
+from heturun.replan.host.stored_job import (
     StoredJob,
     job_name,
     key_digest,

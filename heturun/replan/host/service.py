@@ -33,13 +33,13 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from heturun.agent.main import CONNECT_S, advertised_address
-from heturun.host import requests
-from heturun.host.agents import EXIT_S, Agents
-from heturun.host.assignment import Assignment, HostConfig, number
-from heturun.host.link_speed import FILLER, measure_link, send_filler
-from heturun.host.probe import probe
-from heturun.host.state import SNAPSHOTS, StateDirectory, newest_snapshot, saved_states
-from heturun.host.stored_job import StoredJob, job_to_continue
+from heturun.replan.host import requests
+from heturun.replan.host.agents import EXIT_S, Agents
+from heturun.replan.host.assignment import Assignment, HostConfig, number
+from heturun.replan.host.link_speed import FILLER, measure_link, send_filler
+from heturun.replan.host.probe import probe
+from heturun.replan.host.state import SNAPSHOTS, StateDirectory, newest_snapshot, saved_states
+from heturun.replan.host.stored_job import StoredJob, job_to_continue
 from pipeline.cluster import channel as wire
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.pending_connections import PendingConnections

@@ -15,14 +15,14 @@ from pathlib import Path
 
 from typing_extensions import override
 
-from heturun.host import requests
-from heturun.host.assignment import Assignment, HostConfig
-from heturun.host.service import WAIT_S, ServiceOptions
 from heturun.launch.backends import ssh
 from heturun.launch.backends.launchers import LaunchCommand, Launched, find_routes, isolated_command
 from heturun.launch.cluster_config import Node
 from heturun.launch.error_hints import hint_for
 from heturun.launch.process_plan import ProcessPlan, is_outer_job_variable
+from heturun.replan.host import requests
+from heturun.replan.host.assignment import Assignment, HostConfig
+from heturun.replan.host.service import WAIT_S, ServiceOptions
 from pipeline.cluster import channel as wire
 from pipeline.errors import UserError
 
@@ -79,7 +79,7 @@ class ServiceStarter:
                 routes = find_routes(self._plan, folder=Path(directory), identity=self._identity, nodes=nodes)
             except UserError as error:
                 return str(error)
-            argv = isolated_command("heturun.host.service")
+            argv = isolated_command("heturun.replan.host.service")
             if routes.ssh_config is not None:
                 argv = ssh.command(routes.ssh_config, node, shlex.join(["exec", *argv]))
             options = ServiceOptions(

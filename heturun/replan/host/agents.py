@@ -15,8 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from heturun.agent.main import GRACE_S
-from heturun.host.assignment import Assignment, HostConfig
 from heturun.launch.backends.launchers import TAIL_LINES, agent_command, environment
+from heturun.replan.host.assignment import Assignment, HostConfig
 from pipeline.cluster import channel as wire
 
 EXIT_S = 2 * GRACE_S  # for an agent to end its processes by itself, once the launcher has gone

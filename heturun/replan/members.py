@@ -24,19 +24,20 @@ from pathlib import Path
 from typing import Any
 
 from heturun.agent.main import LOOPBACK
-from heturun.host import requests, state, stored_job
-from heturun.host.agents import EXIT_S
-from heturun.host.assignment import Assignment, JobShape, name
-from heturun.host.keys import KEY_BYTES, read_key, write_key
-from heturun.host.probe import probe
-from heturun.host.stored_job import StoredJob
-from heturun.launch import admission, hosts
-from heturun.launch.admission import Member, in_parallel, is_loopback
+from heturun.launch import hosts
 from heturun.launch.backends.launchers import LaunchCommand, Routes
-from heturun.launch.backends.services import HostedAgent, ServiceStarter, host_config
 from heturun.launch.cluster_config import Cluster, Node
 from heturun.launch.events import JobEvent, Published
 from heturun.launch.process_plan import ProcessPlan
+from heturun.replan import admission
+from heturun.replan.admission import Member, in_parallel, is_loopback
+from heturun.replan.host import requests, state, stored_job
+from heturun.replan.host.agents import EXIT_S
+from heturun.replan.host.assignment import Assignment, JobShape, name
+from heturun.replan.host.keys import KEY_BYTES, read_key, write_key
+from heturun.replan.host.probe import probe
+from heturun.replan.host.stored_job import StoredJob
+from heturun.replan.services import HostedAgent, ServiceStarter, host_config
 from pipeline.cluster import channel as wire
 from pipeline.cluster.launcher_client import IDENTITY
 from pipeline.cluster.pending_connections import PendingConnections

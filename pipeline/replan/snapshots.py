@@ -123,7 +123,7 @@ class Snapshots:
         return self._assemble(self._attempt.resumes)
 
     def _assemble(self, snapshot: SnapshotId, *, tensors: bool = False) -> Path:
-        from pipeline.checkpointing.snapshot_parts import assemble
+        from pipeline.replan.snapshot_parts import assemble
 
         folder = assemble(self._store, snapshot, self._attempt.peers, tensors=tensors)
         if snapshot == self._attempt.resumes:
@@ -223,7 +223,8 @@ class Snapshots:
         return None if name is None else SnapshotId.parse(name)
 
     def _import(self, settings: Settings) -> str | None:
-        from pipeline.checkpointing import dcp, snapshot_parts
+        from pipeline.checkpointing import dcp
+        from pipeline.replan import snapshot_parts
 
         if settings.checkpoint is not None and settings.resume_directory is None:
             check_empty(Path(settings.checkpoint))
@@ -320,7 +321,7 @@ class Snapshots:
         left_out: Mapping[str, FrozenTensor] | None = None,
     ) -> str:
         """Write this stage's part; return why that failed, or ""."""
-        from pipeline.checkpointing.snapshot_parts import write_part
+        from pipeline.replan.snapshot_parts import write_part
 
         stage = self._collectives.world.stage
         try:
@@ -338,7 +339,7 @@ class Snapshots:
             UserError: on all ranks, if it could not be written.
             PeerLost: a part was lost.
         """
-        from pipeline.checkpointing.snapshot_parts import to_checkpoint
+        from pipeline.replan.snapshot_parts import to_checkpoint
 
         collectives = self._collectives
         saved: Path | UserError | None = None

@@ -41,9 +41,7 @@ from pipeline.models.origins import checksum
 from pipeline.models.quantised import prepare_for_training
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.trial import Conditions
-from pipeline.settings import FLAGS, Settings, option
-from pipeline.stage.optim.bound import MEMBER_LISTS
-from pipeline.train.computation import (
+from pipeline.replan.computation import (
     BlocksForward,
     Computation,
     Forward,
@@ -51,6 +49,8 @@ from pipeline.train.computation import (
     computation_difference,
     describe_computation,
 )
+from pipeline.settings import FLAGS, Settings, option
+from pipeline.stage.optim.bound import MEMBER_LISTS
 from pipeline.train.data_check import fingerprint, same_samples, stored_fingerprint, summarise_samples
 from pipeline.train.lr.user_scheduler import describe_schedule
 from pipeline.train.plan import AMP, Task

@@ -8,7 +8,7 @@ from itertools import accumulate, pairwise
 
 from pipeline.placement import Placement
 from pipeline.planning.links import message_time
-from pipeline.planning.workload import Layout, Workload
+from pipeline.replan.workload import Layout, Workload
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import worker_of
 

@@ -1,7 +1,7 @@
 """What the launcher knows of a job's model and devices under --replan, and the layouts that it derives from that.
 
 workers publish the workload and their devices ─┐
-their measured compute times ───────────────────┼──► offers ──► `pipeline.planning.replan` ──► `Launch`
+their measured compute times ───────────────────┼──► offers ──► `pipeline.replan.planner` ──► `Launch`
 the hosts that are there now ───────────────────┘
 """
 
@@ -13,14 +13,14 @@ from functools import partial
 from itertools import count, islice
 from typing import Any
 
-from heturun.launch.admission import Member
 from heturun.launch.events import JobEvent, Published
+from heturun.replan.admission import Member
 from pipeline.core.sections import format_partitions
 from pipeline.models.profile_file import LinkCost
 from pipeline.placement import Device, Placement, of_depths
-from pipeline.planning import state_transfer
-from pipeline.planning.replan import Forecast, Offer, predict, replan
-from pipeline.planning.workload import DEVICE, WORKLOAD, DeviceReport, Layout, Workload
+from pipeline.replan import state_transfer
+from pipeline.replan.planner import Forecast, Offer, predict, replan
+from pipeline.replan.workload import DEVICE, WORKLOAD, DeviceReport, Layout, Workload
 
 NAME = "replanned"
 

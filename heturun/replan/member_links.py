@@ -9,8 +9,8 @@ from math import inf
 from time import monotonic
 
 from heturun.doctor.link_benchmark import rounds
-from heturun.launch.admission import Member, in_parallel, public_ip
-from heturun.launch.members import Members
+from heturun.replan.admission import Member, in_parallel, public_ip
+from heturun.replan.members import Members
 from pipeline.models.profile_file import LinkCost
 
 SLOW_BYTES_PER_S = 1.5e8  # a little over 1 Gbit/s; a higher figure may be that of the hosts' processors

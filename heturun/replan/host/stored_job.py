@@ -27,7 +27,7 @@ class StoredJob:
         port: the launcher's.
         members: the address of each member's service.
         description: the relaunch loop's JSON values.
-        reference: the model, data and options that a newcomer must have; see `heturun.host.probe`.
+        reference: the model, data and options that a newcomer must have; see `heturun.replan.host.probe`.
         version: that of the launcher under which `reference` was published.
     """
 

@@ -21,7 +21,7 @@ from pipeline.models.layered import LayeredModel
 from pipeline.models.profile_file import Profile, ProfiledData
 from pipeline.models.profiler import conditions_of, tied_size
 from pipeline.models.replay.cut import CutModel
-from pipeline.planning.workload import DEVICE, WORKLOAD, DeviceReport, Layout, Workload
+from pipeline.replan.workload import DEVICE, WORKLOAD, DeviceReport, Layout, Workload
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.sync.registry import ASYNCHRONOUS

@@ -1,7 +1,7 @@
 """Run a host's command once, alone, to compare its model, data and options with the job's and to measure its devices.
 
 The command runs as rank 0 of the attempt that published the job's identity, but contacts no other rank.
-`pipeline.train.job_identity` answers and exits where training would begin.
+`pipeline.replan.job_identity` answers and exits where training would begin.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from heturun.agent.main import LOOPBACK, explain_spawn_error, with_threads
-from heturun.host.assignment import HostConfig, JobShape
 from heturun.launch.backends.launchers import tied
 from heturun.launch.process_plan import is_outer_job_variable
+from heturun.replan.host.assignment import HostConfig, JobShape
 from pipeline.core.extra_arguments import PROBE
 from pipeline.errors import UserError
 from pipeline.placement import Device
