@@ -24,9 +24,9 @@ from pipeline.checkpointing import background
 from pipeline.cluster.world import join_world
 from pipeline.models.criterion import Classification
 from pipeline.settings import Settings
+from pipeline.train.loop.fit_loop import Trainer
 from pipeline.train.plan import Task
 from pipeline.train.run import train
-from pipeline.train.trainer import Trainer
 from pipeline.zoo.mlp import mlp
 
 BATCH, DEPTH, CLASSES = 32, 6, 10

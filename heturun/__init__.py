@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from pipeline.api.quantize import quantize
     from pipeline.api.recipe import recipe_task, run_recipe
     from pipeline.api.result import Result
-    from pipeline.train.evaluator import EvalPrediction, PredictionOutput
+    from pipeline.train.evaluation.evaluator import EvalPrediction, PredictionOutput
 
 # Without the Trainer classes, which need accelerate.
 __all__ = [
@@ -43,9 +43,9 @@ __all__ = [
 __getattr__ = exports(
     __name__,
     {
-        "EvalPrediction": "pipeline.train.evaluator",
+        "EvalPrediction": "pipeline.train.evaluation.evaluator",
         "Pipeline": "pipeline.api.loop",
-        "PredictionOutput": "pipeline.train.evaluator",
+        "PredictionOutput": "pipeline.train.evaluation.evaluator",
         "Result": "pipeline.api.result",
         "Seq2SeqTrainer": "pipeline.api.hf_trainer.trainer",
         "Trainer": "pipeline.api.hf_trainer.trainer",

@@ -45,8 +45,8 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.config import ReplicaConfig
 from pipeline.sync.protocol import is_asynchronous
 from pipeline.sync.registry import ASYNCHRONOUS, FOR_TRAINER, SWITCHES
+from pipeline.train.choices.layout_costs import strategy_of
 from pipeline.train.emulated import emulated_block_costs
-from pipeline.train.layout_costs import strategy_of
 from pipeline.train.profiling.memory_check import memory_table
 from pipeline.train.profiling.memory_model import named_optimizer_state, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint

@@ -48,12 +48,12 @@ from pipeline.simulation.perf.prediction import Prediction, format_prediction, p
 from pipeline.simulation.perf.run import TimedRun
 from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.sync import BaseSynchroniser, make_synchroniser
+from pipeline.train.checks.output_paths import Output, check_outputs_writable
+from pipeline.train.checks.unequal import check_unequal
 from pipeline.train.lr.large_batch import with_macrobatch
-from pipeline.train.output_paths import Output, check_outputs_writable
 from pipeline.train.plan import NO_SLOWDOWNS
 from pipeline.train.profiling.memory_model import named_optimizer_state, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
-from pipeline.train.unequal import check_unequal
 
 STEPS = 100  # simulated updates, unless --max-steps is given
 

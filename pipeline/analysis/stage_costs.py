@@ -29,8 +29,8 @@ from pipeline.schedules.config import ScheduleConfig
 from pipeline.schedules.pipeline_spec import PipelineSpec, TieLink
 from pipeline.settings import Settings
 from pipeline.stage.memory_estimate import bytes_by_link
+from pipeline.train.choices.layout_costs import layout_costs
 from pipeline.train.emulated import emulated_block_costs
-from pipeline.train.layout_costs import layout_costs
 from pipeline.train.plan import microbatch_size
 from pipeline.zoo import make_model
 from pipeline.zoo.registry import find_model, numbers_of, stem_for

@@ -14,7 +14,7 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.compression import make_compressor
 from pipeline.sync.decentralized.neighbor_estimates import contraction_factor, default_stepsize
 from pipeline.sync.decentralized.stepsize_tuning import GRID, best_stepsize, distances_by_stepsize, proven_stepsize
-from pipeline.train.output_paths import Output, check_outputs_writable
+from pipeline.train.checks.output_paths import Output, check_outputs_writable
 
 
 def tune_consensus(

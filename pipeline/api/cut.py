@@ -27,7 +27,7 @@ from pipeline.models.replay.meta import Stored, check_has_values, fill_buffers
 from pipeline.models.replay.trial import CPU, Conditions
 from pipeline.models.replay.units import check_is_module, named_state
 from pipeline.settings import Settings
-from pipeline.train.chunked_loss import max_logit_bytes
+from pipeline.train.choices.chunked_loss import max_logit_bytes
 from pipeline.train.plan import AMP, microbatch_size
 
 logger = get_logger(__name__, rank_zero_only=True)

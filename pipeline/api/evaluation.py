@@ -18,7 +18,7 @@ from pipeline.models.replay.batch import BatchFormat, Loss, default_loss, loss_a
 from pipeline.models.replay.outputs import Labels, stand_in_loss
 from pipeline.models.replay.run import run_trial
 from pipeline.models.replay.trial import Conditions, trial_of
-from pipeline.train.callbacks import checked_callbacks
+from pipeline.train.evaluation.callbacks import checked_callbacks
 from pipeline.train.plan import Evaluation
 
 

@@ -28,7 +28,7 @@ from pipeline.models.replay.units import named_state
 from pipeline.models.tensor_subclasses import flattened, unflattened
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import find_homes
-from pipeline.train.worker import Worker
+from pipeline.train.loop.worker import Worker
 
 Weights = dict[str, Tensor]  # by name in the whole model; a tied weight under one of its names
 IS_NONE = "._is_none"  # follows the name of a buffer that is None, in an entry of `Weights` without a meaningful value

@@ -44,12 +44,12 @@ from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.stage.stage import Stage
-from pipeline.train.output_paths import Output, check_outputs_writable
+from pipeline.train.checks.output_paths import Output, check_outputs_writable
+from pipeline.train.loop.fit_loop import Trainer
 from pipeline.train.plan import Task
 from pipeline.train.run import train
 from pipeline.train.run_hooks import RunHooks
 from pipeline.train.startup import set_up_device
-from pipeline.train.trainer import Trainer
 
 logger = get_logger(__name__, rank_zero_only=True)
 

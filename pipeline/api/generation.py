@@ -22,7 +22,7 @@ from pipeline.models.quantised import move_attached
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.tensor_access import tensors_in
 from pipeline.report.trackers import CLOSE_S
-from pipeline.train.worker import Worker
+from pipeline.train.loop.worker import Worker
 
 MIN_PATIENCE_S = 30.0
 _ALL_RANKS = "all ranks of a pipeline must call it, so branch on is_main only to print the result"

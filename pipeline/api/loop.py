@@ -60,13 +60,13 @@ from pipeline.models.replay.meta import Stored
 from pipeline.models.replay.rows import Rows
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
-from pipeline.train.data_check import check_same_data
-from pipeline.train.evaluator import Evaluated, PredictionOutput, make_recorder, prefixed
-from pipeline.train.microbatch_choice import with_stored_microbatches
+from pipeline.train.checks.data import check_same_data
+from pipeline.train.checks.stages import check_evaluates
+from pipeline.train.choices.microbatches import with_stored_microbatches
+from pipeline.train.evaluation.evaluator import Evaluated, PredictionOutput, make_recorder, prefixed
+from pipeline.train.loop.stepped import PassPlan
 from pipeline.train.plan import check_stream
-from pipeline.train.stage_check import check_evaluates
 from pipeline.train.startup import set_up_device
-from pipeline.train.stepped import PassPlan
 
 logger = get_logger(__name__, rank_zero_only=True)
 

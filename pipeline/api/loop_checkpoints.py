@@ -30,11 +30,11 @@ from pipeline.settings import Settings
 from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.bound import MEMBER_LISTS
 from pipeline.stage.optim.user import UserOptimizer
-from pipeline.train.data_check import StoredFingerprint, check_resumed_data, stored_fingerprint
+from pipeline.train.checks.data import StoredFingerprint, check_resumed_data, stored_fingerprint
+from pipeline.train.loop.stepped import LOOP_STATE, SteppedTrainer
 from pipeline.train.lr.user_scheduler import is_torch_scheduler, same_schedule
 from pipeline.train.plan import Split
-from pipeline.train.stepped import LOOP_STATE, SteppedTrainer
-from pipeline.train.user_optimizer import UserOptimizerState, check_same_optimizer
+from pipeline.train.saving.user_optimizer import UserOptimizerState, check_same_optimizer
 
 logger = get_logger(__name__, rank_zero_only=True)
 

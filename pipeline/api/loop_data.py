@@ -17,7 +17,7 @@ from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.loading.loader import Batch, Key, MicrobatchFeed
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.rows import Rows, Samples
-from pipeline.train.stepped import WholeBatches
+from pipeline.train.loop.stepped import WholeBatches
 
 PLACEHOLDER_SAMPLES = 1 << 20
 

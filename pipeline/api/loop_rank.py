@@ -34,11 +34,11 @@ from pipeline.models.shared import with_all_ties
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer
+from pipeline.train.loop.stepped import SteppedTrainer
 from pipeline.train.plan import Evaluation, Task
 from pipeline.train.run import train, write_trace
 from pipeline.train.run_hooks import RunHooks
 from pipeline.train.startup import join_replicas, open_worker, prepare_run
-from pipeline.train.stepped import SteppedTrainer
 
 EXPORT = "export "  # the start of the action that also names the path
 GENERATE = "generate"  # the action of a rank that only takes part in an export, before it generates

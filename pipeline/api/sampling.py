@@ -13,8 +13,8 @@ from pipeline.loading.seeding import generator_lock
 from pipeline.loading.user_sampler import Loaded, SamplerOrder
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
+from pipeline.train.loop.fit_loop import Trainer
 from pipeline.train.plan import sampler_order
-from pipeline.train.trainer import Trainer
 
 
 def with_sampler(split: Any, loaded: Loaded, settings: Settings, *, pipelines: int, first_epoch: int = 0) -> Any:

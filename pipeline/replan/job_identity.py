@@ -51,7 +51,7 @@ from pipeline.replan.computation import (
 )
 from pipeline.settings import FLAGS, Settings, option
 from pipeline.stage.optim.bound import MEMBER_LISTS
-from pipeline.train.data_check import fingerprint, same_samples, stored_fingerprint, summarise_samples
+from pipeline.train.checks.data import fingerprint, same_samples, stored_fingerprint, summarise_samples
 from pipeline.train.lr.user_scheduler import describe_schedule
 from pipeline.train.plan import AMP, Task
 from pipeline.train.profiling.benchmark import measure_newcomer

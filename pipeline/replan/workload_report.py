@@ -25,11 +25,11 @@ from pipeline.replan.workload import DEVICE, WORKLOAD, DeviceReport, Layout, Wor
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.sync.registry import ASYNCHRONOUS
+from pipeline.train.checks.precision import compute_dtype
+from pipeline.train.choices.layout_costs import strategy_of
+from pipeline.train.choices.microbatches import depends_on_batch, overhead_samples
 from pipeline.train.emulated import emulated_block_costs
-from pipeline.train.layout_costs import strategy_of
-from pipeline.train.microbatch_choice import depends_on_batch, overhead_samples
 from pipeline.train.plan import AMP, RunPlan, Task, microbatch_size
-from pipeline.train.precision import compute_dtype
 from pipeline.train.profiling.benchmark import benchmark, free_memory
 from pipeline.train.profiling.measure import quick_block_costs
 from pipeline.train.profiling.memory_model import MemoryModel, device_memory, num_moments

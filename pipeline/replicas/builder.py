@@ -1,6 +1,6 @@
 """Build the elastic replicas of one stage, with their reducer and mixer, for real and simulated jobs alike.
 
-             real job (`train/build_replicas.py`)     simulator (`simulation/events/worker.py`)
+             real job (`train/loop/build_replicas.py`)     simulator (`simulation/events/worker.py`)
 weights      the stage's                              a few stand-in elements
 group        TCP, and the coordinator's process       virtual links, and the coordinator's state machine
 runtime      threads, the wall clock, shared memory   tasks and the virtual clock

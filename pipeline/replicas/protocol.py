@@ -1,4 +1,4 @@
-"""The interface between the training loop (`pipeline.train.trainer.Trainer.run`) and the replicas of a stage.
+"""The interface between the training loop (`pipeline.train.loop.fit_loop.Trainer.run`) and the replicas of a stage.
 
     initial_sync ── begin_segment ── (train) ── final_sync ── (validate, checkpoint) ── next_segment ── ... ── close
                          ▲                                                                  │
@@ -63,7 +63,7 @@ class Replicas(Protocol):
     Attributes:
         segment: the index of the current or next segment, from 0.
         writer_pipeline: the pipeline that writes the shared checkpoints.
-        per_replica_kinds: prefixes of the tensor kinds (`pipeline.train.stateful.kind_of`) that each replica saves.
+        per_replica_kinds: prefixes of the tensor kinds (`stateful.kind_of`) that each replica saves.
         lost: the pipelines that were lost, in order.
         reducer, mixer: combine gradients and weights during a segment; the executor calls them.
     """

@@ -39,7 +39,7 @@ class StageSection:
         return {name: home for name, home in self.stage.homes().items() if name not in self.foreign}
 
     def select(self, names: Iterable[str]) -> list[str]:
-        """Return the names of a worker's state (`train/stateful.py`) without those that only other sections need.
+        """Return the names of a worker's state (`train/saving/stateful.py`) without those of other sections alone.
 
         A frozen tied weight is in every section that uses it, since its copies are never sent within a pipeline.
         """

@@ -1,1 +1,1 @@
-"""Training: the entry point (`run.py`), the plan of a run (`plan.py`) and the loop (`trainer.py`)."""
+"""Training: the entry point (`run.py`), start-up (`startup.py`), the plan of a run (`plan.py`) and `loop/`."""

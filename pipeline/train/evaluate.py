@@ -9,10 +9,10 @@ from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.replicas.collectives import StaticCollectives
 from pipeline.settings import Settings
+from pipeline.train.loop.fit_loop import Trainer
 from pipeline.train.plan import Task
 from pipeline.train.run_hooks import NO_HOOKS, RunHooks
 from pipeline.train.startup import open_worker
-from pipeline.train.trainer import Trainer
 
 logger = get_logger(__name__, rank_zero_only=True)
 

@@ -45,8 +45,8 @@ from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.tied_weights import Tie, links_of
 from pipeline.sync import make_synchroniser
 from pipeline.sync.config import ReplicaConfig
-from pipeline.train.callbacks import handles
-from pipeline.train.sgd_defaults import with_sgd_defaults
+from pipeline.train.choices.sgd_defaults import with_sgd_defaults
+from pipeline.train.evaluation.callbacks import handles
 
 logger = get_logger(__name__, rank_zero_only=True)
 

@@ -34,22 +34,22 @@ from pipeline.report.recording import Recording, write_recording
 from pipeline.report.summary import RankReport, write_reports
 from pipeline.settings import Settings
 from pipeline.stage.rng import python_and_numpy_states
+from pipeline.train.checks.preflight import check_weights
 from pipeline.train.evaluate import evaluate
+from pipeline.train.loop.fit_loop import Trainer
+from pipeline.train.loop.watchdog import ending_if_hung
+from pipeline.train.loop.worker import Worker
 from pipeline.train.plan import Split, Task
-from pipeline.train.preflight import check_weights
 from pipeline.train.profiling.measure import measure
 from pipeline.train.run_hooks import NO_HOOKS, RunHooks
+from pipeline.train.saving.stream_state import position_stream
 from pipeline.train.startup import (
     dry_run,
     join_replicas,
     open_worker,
     prepare_run,
 )
-from pipeline.train.stream_state import position_stream
 from pipeline.train.thread_launcher import run_threads
-from pipeline.train.trainer import Trainer
-from pipeline.train.watchdog import ending_if_hung
-from pipeline.train.worker import Worker
 from pipeline.transport.protocol import Transport
 
 logger = get_logger(__name__)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pipeline.replicas.collectives import Collectives
-from pipeline.train.trainer import Trainer
+from pipeline.train.loop.fit_loop import Trainer
 
 
 class RunHooks:

@@ -46,28 +46,28 @@ from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from pipeline.sync.compression.activations import ActivationCodec
 from pipeline.sync.registry import is_elastic
-from pipeline.train.checkpoint_manager import broadcast_resume_state
-from pipeline.train.chunked_loss import choose_chunked_loss, chunk_loss_if_short
-from pipeline.train.data_check import check_same_data, stored_fingerprint
-from pipeline.train.encryption import check_encryption
+from pipeline.train.checks.data import check_same_data, stored_fingerprint
+from pipeline.train.checks.encryption import check_encryption
+from pipeline.train.checks.output_paths import check_outputs_writable, rank_outputs
+from pipeline.train.checks.precision import warn_of_emulated_bfloat16
+from pipeline.train.checks.preflight import check_weights
+from pipeline.train.checks.stages import check_stages
+from pipeline.train.checks.unequal import check_unequal
+from pipeline.train.choices.chunked_loss import choose_chunked_loss, chunk_loss_if_short
+from pipeline.train.choices.microbatches import with_microbatches
+from pipeline.train.choices.partitioning import choose_partitions, resolve_partitions
+from pipeline.train.choices.schedule import with_schedule
 from pipeline.train.legacy_arguments import drop_ignored_options, with_log_lines
+from pipeline.train.loop.worker import Worker
 from pipeline.train.lr.large_batch import describe_large_batch, with_macrobatch
 from pipeline.train.lr.schedules import muon_matrices, with_scaled_lr
-from pipeline.train.microbatch_choice import with_microbatches
-from pipeline.train.output_paths import check_outputs_writable, rank_outputs
-from pipeline.train.partitioning import choose_partitions, resolve_partitions
 from pipeline.train.plan import NO_SLOWDOWNS, RunPlan, Task, plan_run, untrimmed_size, with_launch_order
-from pipeline.train.precision import warn_of_emulated_bfloat16
-from pipeline.train.preflight import check_weights
 from pipeline.train.profiling.memory_check import check_memory, log_memory_estimate
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.run_hooks import RunHooks
-from pipeline.train.schedule_choice import with_schedule
-from pipeline.train.stage_check import check_stages
-from pipeline.train.unequal import check_unequal
-from pipeline.train.user_optimizer import check_synchroniser
-from pipeline.train.worker import Worker
+from pipeline.train.saving.checkpoint_manager import broadcast_resume_state
+from pipeline.train.saving.user_optimizer import check_synchroniser
 from pipeline.transport import Edge, choose_transport, device_waiter, needs_launch_order
 from pipeline.transport.compressed import CompressedTransport
 from pipeline.transport.device_wait import DeviceWaiter

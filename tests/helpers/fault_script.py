@@ -21,8 +21,8 @@ from typing import Any
 
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
-from pipeline.train.checkpoint_manager import CheckpointManager
-from pipeline.train.trainer import Trainer
+from pipeline.train.loop.fit_loop import Trainer
+from pipeline.train.saving.checkpoint_manager import CheckpointManager
 from tests.helpers import tiny_task as tiny
 
 

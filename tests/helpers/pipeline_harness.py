@@ -24,7 +24,7 @@ from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.stage import StageOptions
 from pipeline.stage.tied_weights import links_of
 from pipeline.stage.weights import Weights
-from pipeline.train.stateful import OptimizerState, WeightsState
+from pipeline.train.saving.stateful import OptimizerState, WeightsState
 from pipeline.zoo.mlp import mlp
 
 Tensors = tuple[Tensor, ...]

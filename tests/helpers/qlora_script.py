@@ -74,7 +74,7 @@ def plain_training(model, steps):
 def main() -> None:
     import heturun
     from pipeline.api import final_weights
-    from pipeline.train.stateful import StageReplicaState
+    from pipeline.train.saving.stateful import StageReplicaState
 
     sent, gather, serve = set(), final_weights._gather, StageReplicaState.state_dict
     final_weights._gather = lambda own, *rest: sent.update(own) or gather(own, *rest)

@@ -15,7 +15,8 @@ from torch import nn
 import heturun
 from pipeline.api import fit, loop_rank
 from pipeline.core.startup import report_progress, startup_phase
-from pipeline.train import partitioning, worker
+from pipeline.train.choices import partitioning
+from pipeline.train.loop import worker
 from tests.helpers.tiny_task import without_plots
 
 TIMEOUT_S = 3

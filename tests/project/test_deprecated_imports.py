@@ -55,7 +55,7 @@ def test_a_module_that_was_split_has_the_names_of_its_parts():
     from pipeline.training import Task, Trainer
 
     assert Task is import_module("pipeline.train.plan").Task
-    assert Trainer is import_module("pipeline.train.trainer").Trainer
+    assert Trainer is import_module("pipeline.train.loop.fit_loop").Trainer
 
 
 def test_an_unknown_module_or_name_is_still_an_error():

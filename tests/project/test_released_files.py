@@ -24,7 +24,7 @@ from pipeline.core.trace import write_chrome_trace
 from pipeline.errors import UserError
 from pipeline.report.recording import read_recordings, write_recording
 from pipeline.report.summary import write_reports
-from pipeline.train.stateful import States
+from pipeline.train.saving.stateful import States
 from tests.conftest import ROOT
 from tests.helpers.threaded_jobs import train_in_threads
 from tests.helpers.tiny_task import without_plots
@@ -158,7 +158,9 @@ def test_a_trace_is_read_with_its_settings(run, tmp_path):
 @pytest.mark.parametrize("run", runs_with("profile.json"))
 def test_a_profile_decides_the_cut(run, tmp_path, monkeypatch, capsys):
     profile = shutil.copy(FIXTURES / run / "profile.json", tmp_path)
-    with mock.patch("pipeline.train.partitioning.quick_block_costs", side_effect=AssertionError("measured anew")):
+    with mock.patch(
+        "pipeline.train.choices.partitioning.quick_block_costs", side_effect=AssertionError("measured anew")
+    ):
         run_again(
             "caf1492/sgd", tmp_path, monkeypatch, "--partition", "balanced", "--profile", profile, "--max-steps", 5
         )

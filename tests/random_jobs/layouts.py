@@ -81,4 +81,4 @@ def use_random_cuts(job, phase):
         return tuple(stop - start for start, stop in pairwise([0, *cuts, blocks]))
 
     if job.cut_seed is not None:
-        mock.patch("pipeline.train.partitioning.balanced_partition", random_partition).start()
+        mock.patch("pipeline.train.choices.partitioning.balanced_partition", random_partition).start()

@@ -20,7 +20,7 @@ from pipeline.core.io.safe_parse import parse_json
 from pipeline.models.replay.structure import Described, Known, rebuild
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
-from pipeline.train.last_stages import transfer
+from pipeline.train.evaluation.last_stages import transfer
 
 MAX_METRIC_CHARACTERS = 1 << 16  # of one metric as JSON; the coordinator's messages are limited
 

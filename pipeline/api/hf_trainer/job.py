@@ -47,8 +47,8 @@ from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 from pipeline.settings import Settings
-from pipeline.train.interrupts import Decision, decide, signal_votes
-from pipeline.train.last_stages import transfer
+from pipeline.train.evaluation.last_stages import transfer
+from pipeline.train.loop.interrupts import Decision, decide, signal_votes
 from pipeline.train.plan import AMP
 
 logger = get_logger(__name__, rank_zero_only=True)

@@ -16,7 +16,7 @@ from pipeline.api.hf_trainer.job import TrainerJob
 from pipeline.core.options.value_parsers import duration_s
 from pipeline.errors import UserError
 from pipeline.replan.snapshots import Snapshots
-from pipeline.train.stepped import LOOP_STATE
+from pipeline.train.loop.stepped import LOOP_STATE
 
 STATE_DIRECTORY = "heturun"  # in checkpoint-N: the stages' weights and optimiser state
 _FILES = (TRAINER_STATE_NAME, SCHEDULER_NAME, "rng_state.pth")

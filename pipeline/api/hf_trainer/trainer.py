@@ -52,7 +52,7 @@ from pipeline.models.global_rng import kept_generators
 from pipeline.replan.attempt_settings import for_this_attempt, trains_once
 from pipeline.replan.job_identity import identify_trainer
 from pipeline.replan.snapshots import snapshots_for
-from pipeline.train.interrupts import Decision
+from pipeline.train.loop.interrupts import Decision
 from pipeline.train.startup import set_up_device
 
 logger = get_logger(__name__)

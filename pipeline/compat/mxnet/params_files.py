@@ -19,7 +19,7 @@ from pipeline.core.io.atomic_write import atomic_replace
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
-from pipeline.train.output_paths import Output, check_outputs_writable
+from pipeline.train.checks.output_paths import Output, check_outputs_writable
 from pipeline.zoo.mxnet.params import to_bytes, to_mxnet_names
 
 logger = get_logger(__name__)

@@ -52,7 +52,7 @@ from pipeline.simulation.events.transport import Pipe, PipeEnd
 from pipeline.stage.executor import Executor, Hooks, look_ahead_for
 from pipeline.sync.protocol import BaseSynchroniser
 
-WATCHDOG_TIMEOUTS = 2  # as in `pipeline.train.watchdog`
+WATCHDOG_TIMEOUTS = 2  # as in `pipeline.train.loop.watchdog`
 ASK_EVERY_S = 0.02  # between the requests to end a segment early
 
 Watched = Callable[[Place, Handlers], Handlers]
@@ -440,7 +440,7 @@ class VirtualWorker:
         if self.job.interruptible:
             self._vote_and_checkpoint(self._elastic, live)
 
-    # --- checkpoints, as in `pipeline.train.interrupts`
+    # --- checkpoints, as in `pipeline.train.loop.interrupts`
 
     def interrupt(self, fault: Fault) -> None:
         """Keep asking for an early end of the segment, until the next vote."""

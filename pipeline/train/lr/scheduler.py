@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pipeline.train.lr.plateau import PATIENCE, Plateau
 from pipeline.train.lr.schedules import STEP_FACTOR, make_learning_rate, with_scaled_lr
 from pipeline.train.plan import RunPlan, Task
-from pipeline.train.stateful import PlateauState, Stateful
+from pipeline.train.saving.stateful import PlateauState, Stateful
 
 STATE_PREFIX = "plateau "  # prefix of the keys that carry a rank's plateau state through the sum
 

@@ -30,7 +30,7 @@ from pipeline.loading.sampler import ENDLESS
 from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.bound import BoundOptimizer, set_rate
 from pipeline.train.plan import RunPlan, Task
-from pipeline.train.stateful import Stateful, ValuesOnly
+from pipeline.train.saving.stateful import Stateful, ValuesOnly
 
 logger = get_logger(__name__, rank_zero_only=True)
 

@@ -14,7 +14,7 @@ from pipeline.cluster.cpu_limits import host_memory
 from pipeline.cluster.devices import CPU, configure_cuda
 from pipeline.core.cgroups import available_memory
 from pipeline.settings import Settings
-from pipeline.train.precision import compute_dtype
+from pipeline.train.checks.precision import compute_dtype
 
 SMALLEST_SIDE = 256  # of the benchmark's matrices
 LARGEST_SIDE = 4096

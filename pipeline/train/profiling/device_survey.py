@@ -24,7 +24,7 @@ from pipeline.planning.device_types import SAME_BENCHMARK, costs_by_rank, costs_
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.json_state import dtype_name
 from pipeline.stage.rng import GENERATOR_LOCK
-from pipeline.train.precision import compute_dtype
+from pipeline.train.checks.precision import compute_dtype
 from pipeline.train.profiling.benchmark import benchmark
 from pipeline.train.profiling.memory_model import device_memory
 

@@ -57,10 +57,10 @@ from pipeline.settings import Settings
 from pipeline.stage.optim.gradient_stash import GradientStash
 from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.stage.weights import Weights
+from pipeline.train.checks.output_paths import Output, check_outputs_writable
+from pipeline.train.checks.precision import warn_of_emulated_bfloat16
 from pipeline.train.lr.schedules import make_optimizer_factory
-from pipeline.train.output_paths import Output, check_outputs_writable
 from pipeline.train.plan import AMP, Task, microbatch_size
-from pipeline.train.precision import warn_of_emulated_bfloat16
 from pipeline.train.profiling.device_survey import RankDevice, rank_device, with_gpu_indices
 from pipeline.train.profiling.memory_model import device_memory
 

@@ -47,7 +47,7 @@ from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.sync.config import SyncConfig
 from pipeline.sync.factory import momentum_before_compression
-from pipeline.train.layout_costs import strategy_of
+from pipeline.train.choices.layout_costs import strategy_of
 from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.plan import AMP, Task
 from pipeline.train.profiling.sync_memory import sync_footprint

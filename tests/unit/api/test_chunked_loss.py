@@ -131,7 +131,7 @@ def test_a_model_whose_logits_are_read_trains_as_before_and_is_told_why(build, l
     ("option", "memory", "chunks"), [("auto", 1000, True), ("auto", 2**40, False), (False, 1, False)]
 )
 def test_without_the_option_only_large_logits_are_chunked(option, memory, chunks, monkeypatch, tokens_with_logits):
-    monkeypatch.setattr("pipeline.train.chunked_loss.device_memory", lambda device: memory)
+    monkeypatch.setattr("pipeline.train.choices.chunked_loss.device_memory", lambda device: memory)
     heturun.fit(llama(), BATCH, chunked_loss=option, **SGD)
     assert (max(tokens_with_logits) < IDS.numel()) == chunks
 

@@ -17,8 +17,8 @@ import heturun
 from pipeline.errors import UserError
 from pipeline.loading.epochs import Segments, StepSchedule
 from pipeline.models.layered import Block, LayeredModel
-from pipeline.train.best_weights import BestWeights
-from pipeline.train.stateful import States
+from pipeline.train.evaluation.best_weights import BestWeights
+from pipeline.train.saving.stateful import States
 from tests.conftest import thorough
 from tests.helpers.evaluation_script import HELD_OUT, Recorder, assert_predicts, fit, plain_metrics
 from tests.helpers.own_loop import ROWS, make_model, pad, token_loss

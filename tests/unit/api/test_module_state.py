@@ -18,7 +18,7 @@ from torch.ao import quantization
 import heturun
 from pipeline.errors import UserError
 from pipeline.stage.state_dict import PACKED, averaged_homes, packed, unpacked
-from pipeline.train.stateful import States, WeightsState
+from pipeline.train.saving.stateful import States, WeightsState
 from tests.helpers.stateful_script import (
     BATCH,
     RATE,

@@ -24,7 +24,7 @@ from pipeline.models.layered import build_blocks
 from pipeline.models.profiler import SizeProbe, profile_blocks
 from pipeline.models.replay.blocks import fused
 from pipeline.models.replay.cut import CutOptions, cut
-from pipeline.train import trainer
+from pipeline.train.loop import fit_loop as trainer
 from tests.conftest import ROOT
 from tests.helpers.habits import Layer, Moving, Net, X, Y, cross_entropy, through
 from tests.helpers.log_capture import logged_lines

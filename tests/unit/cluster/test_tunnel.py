@@ -13,7 +13,7 @@ from pipeline.cluster.tunnel import bind_to_tunnel
 from pipeline.cluster.world import PeerInfo
 from pipeline.errors import UserError
 from pipeline.settings import fit_settings
-from pipeline.train.encryption import check_encryption
+from pipeline.train.checks.encryption import check_encryption
 
 LAYOUTS = """from pipeline.placement import rcpu
 across = [[rcpu("w0", 0)], [rcpu("w1", 0)]]

@@ -21,7 +21,7 @@ from pipeline.loading.sampler import ENDLESS
 from pipeline.loading.streams import StreamReader
 from pipeline.models.replay.criterion import WeightedMean
 from pipeline.models.replay.cut import cut
-from pipeline.train.data_check import fingerprint, same_labels
+from pipeline.train.checks.data import fingerprint, same_labels
 from pipeline.train.plan import Task
 from pipeline.train.run import train
 from tests.helpers.model_families import FAMILIES, SEQ2SEQ, TOKENS, built

@@ -22,7 +22,7 @@ from pipeline.errors import UserError
 from pipeline.loading.loader import MicrobatchFeed
 from pipeline.loading.sampler import TrainSampler
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
-from pipeline.train.data_check import check_same_data, fingerprint, same_labels
+from pipeline.train.checks.data import check_same_data, fingerprint, same_labels
 from pipeline.train.run import with_seeded_samples
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, heturun

@@ -120,7 +120,7 @@ def test_frozen_stage_is_reported_as_not_replying(tmp_path: Path) -> None:
 import threading
 sys.path.insert(0, {str(ROOT)!r})
 from tests.helpers import tiny_task as tiny
-from pipeline.train.trainer import Trainer
+from pipeline.train.loop.fit_loop import Trainer
 if rank == 1:
     updated = Trainer.after_update
     def freeze(self, microbatch):

@@ -6,7 +6,7 @@ from pipeline.cluster.rank_info import RankInfo
 from pipeline.cluster.world import World
 from pipeline.loading.loader_tuning import LoadingMonitor, default_loader_workers
 from pipeline.placement import Placement, grid, rcpu
-from pipeline.train.worker import input_ranks
+from pipeline.train.loop.worker import input_ranks
 
 
 @pytest.mark.parametrize(

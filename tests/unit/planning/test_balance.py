@@ -30,8 +30,8 @@ from pipeline.models.profile_file import (
 from pipeline.models.profiler import blocks_and_sizes, conditions_of, profile_blocks
 from pipeline.placement import AvailableDevice, Placement, grid, rcpu
 from pipeline.planning.search import best_partition
-from pipeline.train.layout_costs import layout_costs
-from pipeline.train.partitioning import balanced_partition
+from pipeline.train.choices.layout_costs import layout_costs
+from pipeline.train.choices.partitioning import balanced_partition
 from pipeline.train.profiling.measure import quick_block_costs
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
@@ -174,7 +174,7 @@ def test_a_profile_records_frozen_parameters(tmp_path):
 def test_a_resumed_run_keeps_its_partition_until_an_option_of_the_balance_changes(tmp_path):
     def trained(slow_block, steps, **values):
         blocks = [BlockCost(f"b{number}", 100.0 if number == slow_block else 1.0, 0.0, 0, 0) for number in range(8)]
-        with mock.patch("pipeline.train.partitioning.quick_block_costs", return_value=tuple(blocks)):
+        with mock.patch("pipeline.train.choices.partitioning.quick_block_costs", return_value=tuple(blocks)):
             run_here(tmp_path, pipeline="interleaved", checkpoint=str(tmp_path / "c"), max_steps=steps, **values)
         return dcp.read_values(dcp.latest(str(tmp_path / "c")))["partition"]
 

@@ -34,7 +34,7 @@ from pipeline.planning.packing import DEVICE_COST, packed_proposal
 from pipeline.planning.problem import MIN_GAIN, PipelinePlan, Strategy
 from pipeline.planning.search import best_partition
 from pipeline.planning.step_time import StepTimes
-from pipeline.train.unequal import check_unequal
+from pipeline.train.checks.unequal import check_unequal
 from pipeline.zoo import make_model
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import heturun

@@ -16,7 +16,7 @@ from pipeline.replicas.momentum import ResetMomentum
 from pipeline.simulation.events.job import Fault, JobRun
 from pipeline.simulation.fuzz.jobs import Case, first_violation, random_case
 from pipeline.stage.sections import split_stage
-from pipeline.train.stateful import StageReplicaState
+from pipeline.train.saving.stateful import StageReplicaState
 from tests.conftest import thorough
 from tests.helpers.plain_loop import RECIPE, plain_loop, samples, task_of
 from tests.helpers.threaded_jobs import train_in_threads

@@ -18,7 +18,7 @@ from pipeline.models.profiler import profile_blocks
 from pipeline.placement import AvailableDevice, Placement, rcpu
 from pipeline.planning.search import search
 from pipeline.sync.compression.activations import ActivationCodec
-from pipeline.train.layout_costs import layout_costs
+from pipeline.train.choices.layout_costs import layout_costs
 from tests.unit.simulation.test_prediction import write_profile
 
 WORDS = "--model resnet18 --batch-size 8 --max-steps 10 --pipeline pipedream --momentum 0 --bandwidth 10MB"

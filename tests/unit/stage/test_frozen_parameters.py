@@ -17,7 +17,7 @@ from pipeline.stage.build import make_stage
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.train.run import train
-from pipeline.train.stateful import OptimizerState, States, UpdatesState, WeightsState
+from pipeline.train.saving.stateful import OptimizerState, States, UpdatesState, WeightsState
 from pipeline.zoo.mlp import mlp
 from tests.helpers.tiny_task import join_world, tiny_settings, tiny_task
 from tests.integration.test_jobs import final

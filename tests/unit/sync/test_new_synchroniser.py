@@ -23,8 +23,8 @@ from pipeline.sync.comm_ops import average, unless_broken
 from pipeline.sync.config import selecting_option
 from pipeline.sync.protocol import BaseSynchroniser, is_asynchronous
 from pipeline.sync.registry import SYNCHRONISERS, SynchroniserEntry
-from pipeline.train.layout_costs import strategy_of
-from pipeline.train.unequal import check_unequal
+from pipeline.train.checks.unequal import check_unequal
+from pipeline.train.choices.layout_costs import strategy_of
 from tests.conftest import ROOT
 from tests.helpers.threaded_jobs import train_here
 from tests.unit.simulation.test_prediction import predicted

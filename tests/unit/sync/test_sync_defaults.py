@@ -22,8 +22,8 @@ from pipeline.compat.mxnet.translate import translate as translate_mxnet
 from pipeline.models.criterion import Classification
 from pipeline.settings import Settings
 from pipeline.sync.registry import SYNCHRONISERS
+from pipeline.train.choices.sgd_defaults import with_sgd_defaults
 from pipeline.train.plan import Task, plan_run
-from pipeline.train.sgd_defaults import with_sgd_defaults
 from pipeline.zoo import make_model
 from tests.conftest import ROOT, thorough
 from tests.helpers.log_capture import logged_lines

@@ -22,7 +22,7 @@ from pipeline.checkpointing import dcp, manifest, selection
 from pipeline.errors import UserError
 from pipeline.loading import streams
 from pipeline.stage.optim.user import UserOptimizer
-from pipeline.train import data_check
+from pipeline.train.checks import data as data_check
 from tests.conftest import thorough
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
 from tests.helpers.tiny_task import without_plots

@@ -21,7 +21,7 @@ from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.memory_estimate import estimate_memory
 from pipeline.stage.optim.user import UserOptimizer
-from pipeline.train.layout_costs import layout_costs
+from pipeline.train.choices.layout_costs import layout_costs
 from pipeline.train.profiling.memory_model import DeviceMemory, MemoryModel, Sizes
 from tests.helpers.threaded_jobs import task_for_threads
 from tests.helpers.tiny_llama import llama

@@ -18,7 +18,7 @@ from pipeline.models.hidden_matrices import hidden_matrices
 from pipeline.replicas.flat_params import StageVector
 from pipeline.settings import Settings
 from pipeline.stage.build import make_stage
-from pipeline.train import trainer
+from pipeline.train.loop import fit_loop as trainer
 from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.profiling.measure import device_costs
 from pipeline.train.profiling.memory_model import num_moments

@@ -14,8 +14,8 @@ from pipeline.checkpointing import dcp
 from pipeline.cluster.world import join_world
 from pipeline.errors import UserError
 from pipeline.report.training_log import LoggingRankWriter
-from pipeline.train.output_paths import Output, check_outputs_writable, rank_outputs, rescue_weights
-from pipeline.train.partitioning import balanced_partition
+from pipeline.train.checks.output_paths import Output, check_outputs_writable, rank_outputs, rescue_weights
+from pipeline.train.choices.partitioning import balanced_partition
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
 from tests.helpers.tiny_task import ROOT, run_here, tiny_settings, tiny_task

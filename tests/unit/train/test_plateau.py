@@ -13,7 +13,7 @@ import torch
 from pipeline.errors import UserError
 from pipeline.settings import Settings
 from pipeline.train.lr.plateau import Plateau
-from pipeline.train.stateful import PlateauState, States
+from pipeline.train.saving.stateful import PlateauState, States
 from tests.conftest import thorough
 from tests.helpers.threaded_jobs import train_here
 from tests.integration.test_jobs import final

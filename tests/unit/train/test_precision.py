@@ -9,7 +9,7 @@ import transformers
 
 import heturun
 from pipeline.errors import UserError
-from pipeline.train import precision
+from pipeline.train.checks import precision
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.tiny_llama import BATCH, IDS, llama
 from tests.helpers.tiny_task import without_plots

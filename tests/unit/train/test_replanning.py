@@ -15,9 +15,9 @@ from pipeline.core.attempt import VARIABLE, Attempt, current_attempt
 from pipeline.errors import UserError
 from pipeline.replan.attempt_settings import check_task, with_attempt
 from pipeline.settings import Settings
-from pipeline.train.checkpoint_manager import broadcast_resume_state
 from pipeline.train.lr.schedules import with_scaled_lr
 from pipeline.train.plan import make_sampler, with_stored_batching
+from pipeline.train.saving.checkpoint_manager import broadcast_resume_state
 from tests.helpers.tiny_task import tiny_task
 
 FIRST = Attempt(number=1, job=7)

@@ -17,7 +17,7 @@ from pipeline.stage.stage import Stage, StageOptions
 from pipeline.sync import BaseSynchroniser
 from pipeline.sync.model_averaging.local_sgd import LocalSgd, LocalSteps
 from pipeline.sync.model_averaging.outer_optimizers import DiLoCo, OuterOptimiser, OuterRule, SlowMo
-from pipeline.train.stateful import (
+from pipeline.train.saving.stateful import (
     LossScaleState,
     OptimizerState,
     Stateful,

@@ -12,7 +12,7 @@ import pytest
 
 from pipeline.errors import Fenced
 from pipeline.simulation.events.worker import VirtualWorker
-from pipeline.train.trainer import Trainer
+from pipeline.train.loop.fit_loop import Trainer
 
 SEGMENT = ["begin_segment", "train_segment", "final_sync", "on_sync_point", "next_segment"]
 WHOLE_RUN = ["initial_sync", *SEGMENT, *SEGMENT]

@@ -25,7 +25,7 @@ from pipeline.settings import Settings
 from pipeline.stage.build import make_stage, ties_of
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.sections import split_stage
-from pipeline.train.partitioning import choose_partitions
+from pipeline.train.choices.partitioning import choose_partitions
 from pipeline.train.profiling import memory_model
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache

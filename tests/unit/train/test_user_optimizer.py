@@ -16,7 +16,7 @@ import heturun
 from pipeline.api.options import resolve_options
 from pipeline.errors import UserError
 from pipeline.stage.optim.user import UserOptimizer
-from pipeline.train import trainer
+from pipeline.train.loop import fit_loop as trainer
 from tests.conftest import thorough
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
 from tests.helpers.tiny_task import without_plots

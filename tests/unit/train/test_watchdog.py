@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from pipeline.core.actions import Action, Op
-from pipeline.train.watchdog import CHECKS, wait_for_hang
+from pipeline.train.loop.watchdog import CHECKS, wait_for_hang
 
 LOAD = Action(Op.LOAD, 3)
 

@@ -13,7 +13,7 @@ from pipeline.checkpointing.base_weights import by_reference
 from pipeline.checkpointing.frozen_weights import BEST
 from pipeline.stage.stage import Stage
 from pipeline.stage.weights import parameter_refs
-from pipeline.train.stateful import Shapes, States, WeightsState
+from pipeline.train.saving.stateful import Shapes, States, WeightsState
 
 
 class BestWeights:

@@ -48,16 +48,17 @@ from pipeline.stage.run_ahead import run_ahead_limit
 from pipeline.stage.sections import split_stage
 from pipeline.stage.stage import Stage, StageOptions
 from pipeline.sync.registry import SERVED
-from pipeline.train.build_replicas import make_sync_components, plan_segments
-from pipeline.train.checkpoint_manager import CheckpointManager
-from pipeline.train.evaluator import Evaluator
-from pipeline.train.interrupts import Interrupts
+from pipeline.train.checks.precision import check_16_bit_updates
+from pipeline.train.checks.sections import check_sections
+from pipeline.train.evaluation.evaluator import Evaluator
+from pipeline.train.evaluation.validation import run_interruptible_validation, run_validation, validation_hooks
+from pipeline.train.loop.build_replicas import make_sync_components, plan_segments
+from pipeline.train.loop.interrupts import Interrupts
 from pipeline.train.lr.scheduler import LRScheduler
 from pipeline.train.lr.user_scheduler import UserLRScheduler
 from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Split, Task, is_stream
-from pipeline.train.precision import check_16_bit_updates
-from pipeline.train.section_check import check_sections
-from pipeline.train.stateful import (
+from pipeline.train.saving.checkpoint_manager import CheckpointManager
+from pipeline.train.saving.stateful import (
     LaggedNormState,
     LossScaleState,
     OptimizerState,
@@ -67,8 +68,7 @@ from pipeline.train.stateful import (
     UpdatesState,
     WeightsState,
 )
-from pipeline.train.user_optimizer import UserOptimizerState, check_splittable, choose_optimizer
-from pipeline.train.validation import run_interruptible_validation, run_validation, validation_hooks
+from pipeline.train.saving.user_optimizer import UserOptimizerState, check_splittable, choose_optimizer
 from pipeline.transport import device_waiter
 from pipeline.transport.protocol import Transport
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from pipeline.cluster.exit_handler import ERROR_STATUS
 from pipeline.core.actions import Action
 from pipeline.core.device_thread import DeviceThread
-from pipeline.train.trainer import Trainer
+from pipeline.train.loop.fit_loop import Trainer
 
 STEP_TIMEOUTS = 2  # for one action of a step; more than one, so that a wait for a peer reports itself first
 OTHER_TIMEOUTS = 10  # for what may compile or save: up to the first update, and between two programs

@@ -23,11 +23,11 @@ from pipeline.models.replay.cut import CutModel
 from pipeline.replicas.collectives import Collectives
 from pipeline.report.trackers import Trackers
 from pipeline.stage.json_state import decode, encode
-from pipeline.train import callbacks
-from pipeline.train.best_metric import BestMetric, metric_key, metric_value
-from pipeline.train.callbacks import TrainerControl, TrainerState
+from pipeline.train.evaluation import callbacks
+from pipeline.train.evaluation.best_metric import BestMetric, metric_key, metric_value
+from pipeline.train.evaluation.callbacks import TrainerControl, TrainerState
 from pipeline.train.plan import RunPlan, Task
-from pipeline.train.stateful import ValuesOnly
+from pipeline.train.saving.stateful import ValuesOnly
 
 RENAMED = {"lr": "learning_rate", "samples_per_s": "samples_per_second", "tokens_per_s": "tokens_per_second"}
 

@@ -37,14 +37,14 @@ from pipeline.schedules import program as schedules
 from pipeline.schedules.validator import validate
 from pipeline.stage.executor import Hooks
 from pipeline.sync import make_synchroniser
-from pipeline.train.build_replicas import plan_segments
-from pipeline.train.checkpoint_manager import CheckpointManager
-from pipeline.train.evaluator import Evaluated, describe_failure
-from pipeline.train.last_stages import transfer
+from pipeline.train.evaluation.evaluator import Evaluated, describe_failure
+from pipeline.train.evaluation.last_stages import transfer
+from pipeline.train.evaluation.validation import run_validation
+from pipeline.train.loop.build_replicas import plan_segments
+from pipeline.train.loop.worker import Worker
 from pipeline.train.plan import RunPlan, Split, Task, untrimmed_size, with_stored_batching
-from pipeline.train.stateful import States, ValuesOnly
-from pipeline.train.validation import run_validation
-from pipeline.train.worker import Worker
+from pipeline.train.saving.checkpoint_manager import CheckpointManager
+from pipeline.train.saving.stateful import States, ValuesOnly
 from pipeline.transport.protocol import Tensors, Transport
 
 HOST_CHANNEL = "N"  # carries a step's weights before its gradient norm, and its loss after it

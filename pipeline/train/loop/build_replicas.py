@@ -44,9 +44,9 @@ from pipeline.sync.config import AveragingConfig
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.sync.model_averaging.streaming_diloco import StreamingDiLoCo
 from pipeline.sync.registry import is_elastic
+from pipeline.train.loop.weight_order import weight_order
 from pipeline.train.plan import RunPlan, Task, make_sampler, partitioned_order, samples_read
-from pipeline.train.stateful import SectionSynchronisers, Stateful, SynchroniserState
-from pipeline.train.weight_order import weight_order
+from pipeline.train.saving.stateful import SectionSynchronisers, Stateful, SynchroniserState
 from pipeline.transport.protocol import Transport
 
 BACKGROUND_TIMEOUTS = 3  # the deadline of a background job, in timeouts: it may wait several times

@@ -14,7 +14,7 @@ from pipeline.planning.problem import MIN_GAIN
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.stage.rng import GENERATOR_LOCK
-from pipeline.train.partitioning import balance, check_before_measuring, resumed_partition, static_partition
+from pipeline.train.choices.partitioning import balance, check_before_measuring, resumed_partition, static_partition
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
 

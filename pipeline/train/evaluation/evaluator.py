@@ -21,7 +21,7 @@ from pipeline.errors import UserError
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.outputs import Labels, OutputRecorder, concatenated
 from pipeline.replicas.collectives import Collectives
-from pipeline.train.last_stages import last_stages, transfer
+from pipeline.train.evaluation.last_stages import last_stages, transfer
 from pipeline.train.plan import Split, Task
 
 # Keys, or their prefixes, of what travels with the criterion's sums.

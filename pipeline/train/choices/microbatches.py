@@ -22,8 +22,8 @@ from pipeline.schedules.config import stored_microbatches
 from pipeline.schedules.orders import schedule_of
 from pipeline.settings import Settings
 from pipeline.stage.rng import GENERATOR_LOCK
-from pipeline.train.layout_costs import strategy_of
-from pipeline.train.partitioning import static_partition
+from pipeline.train.choices.layout_costs import strategy_of
+from pipeline.train.choices.partitioning import static_partition
 from pipeline.train.plan import Task, microbatch_size
 from pipeline.train.profiling.memory_model import MemoryModel, separate_pipelines
 

@@ -23,8 +23,8 @@ from pipeline.planning.balance import LayoutCosts
 from pipeline.replicas.collectives import Collectives
 from pipeline.schedules.config import stored_microbatches
 from pipeline.settings import Settings
-from pipeline.train.layout_costs import layout_costs
-from pipeline.train.output_paths import Output, check_outputs_writable, rank_outputs
+from pipeline.train.checks.output_paths import Output, check_outputs_writable, rank_outputs
+from pipeline.train.choices.layout_costs import layout_costs
 from pipeline.train.plan import AMP, Task, microbatch_size, plan_run
 from pipeline.train.profiling.measure import device_costs, quick_block_costs
 from pipeline.train.profiling.memory_model import MemoryModel, Sizes, separate_pipelines

@@ -46,12 +46,12 @@ from pipeline.replicas.static import StaticReplicas
 from pipeline.report.training_log import NullTrainingLog, TrainingLog
 from pipeline.settings import Settings
 from pipeline.stage.stage import Stage
-from pipeline.train.data_check import StoredFingerprint, check_resumed_data, note_trained_data, stored_fingerprint
-from pipeline.train.output_paths import rescue_weights
+from pipeline.train.checks.data import StoredFingerprint, check_resumed_data, note_trained_data, stored_fingerprint
+from pipeline.train.checks.output_paths import rescue_weights
 from pipeline.train.plan import RunPlan, Task, batching_of, sampler_order, untrimmed_size
-from pipeline.train.stateful import States, WeightsState, kind_of
-from pipeline.train.stream_state import stream_bookmark
-from pipeline.train.user_optimizer import check_same_optimizer, without_optimizer
+from pipeline.train.saving.stateful import States, WeightsState, kind_of
+from pipeline.train.saving.stream_state import stream_bookmark
+from pipeline.train.saving.user_optimizer import check_same_optimizer, without_optimizer
 
 logger = get_logger(__name__)
 rank_zero_logger = get_logger(__name__, rank_zero_only=True)

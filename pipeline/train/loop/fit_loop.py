@@ -29,12 +29,12 @@ from pipeline.report.log_format import metrics_line
 from pipeline.report.metrics_logger import run_name
 from pipeline.report.training_log import NullTrainingLog, SynchronousExchange, TrainingLog
 from pipeline.schedules import program as schedules
-from pipeline.train.best_weights import BestWeights
-from pipeline.train.callbacks import TrainerControl
-from pipeline.train.evaluator import PredictionOutput, Shard, prefixed
-from pipeline.train.monitor import Monitor
-from pipeline.train.stateful import Stateful
-from pipeline.train.worker import Worker, input_ranks
+from pipeline.train.evaluation.best_weights import BestWeights
+from pipeline.train.evaluation.callbacks import TrainerControl
+from pipeline.train.evaluation.evaluator import PredictionOutput, Shard, prefixed
+from pipeline.train.evaluation.monitor import Monitor
+from pipeline.train.loop.worker import Worker, input_ranks
+from pipeline.train.saving.stateful import Stateful
 
 logger = get_logger(__name__)
 

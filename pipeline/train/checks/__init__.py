@@ -1,0 +1,1 @@
+"""What start-up checks before the first step."""

@@ -1,0 +1,1 @@
+"""Validation and metrics, and what follows them: the best weights, early stopping and callbacks."""

@@ -1,0 +1,1 @@
+"""One rank's worker, the loops that drive it, and what interrupts them."""

@@ -1,0 +1,1 @@
+"""What a rank saves and restores, and when. The formats are in `pipeline.checkpointing`."""
