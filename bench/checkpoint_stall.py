@@ -24,7 +24,7 @@ from pipeline.checkpointing import background
 from pipeline.cluster.world import join_world
 from pipeline.models.criterion import Classification
 from pipeline.settings import Settings
-from pipeline.train.loop.fit_loop import Trainer
+from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import Task
 from pipeline.train.run import train
 from pipeline.zoo.mlp import mlp
@@ -47,7 +47,7 @@ class RandomSplit:
         self.size = size
 
 
-def copy_s(trainer: Trainer) -> tuple[float, int]:
+def copy_s(trainer: FitLoop) -> tuple[float, int]:
     """Return the median time of copying the weights and the optimiser's state to existing buffers, and their bytes."""
     tensors, _ = trainer.replica_state.state_dict()
     copies, times = {name: tensor.clone() for name, tensor in tensors.items()}, []
@@ -61,9 +61,9 @@ def copy_s(trainer: Trainer) -> tuple[float, int]:
 
 def measure(options: argparse.Namespace, *, in_background: bool) -> str:
     """Train once, and return a row of the table."""
-    stalls, trainers, on_sync_point = list[float](), list[Trainer](), Trainer.on_sync_point
+    stalls, trainers, on_sync_point = list[float](), list[FitLoop](), FitLoop.on_sync_point
 
-    def timed(trainer: Trainer, segment: int) -> None:
+    def timed(trainer: FitLoop, segment: int) -> None:
         started = time.perf_counter()
         on_sync_point(trainer, segment)
         stalls.append(time.perf_counter() - started)
@@ -74,7 +74,7 @@ def measure(options: argparse.Namespace, *, in_background: bool) -> str:
     task = Task(model=model, criterion=Classification(), train=RandomSplit(steps * BATCH, options.width), val=None)
     with (
         tempfile.TemporaryDirectory(dir=options.directory) as folder,
-        mock.patch.object(Trainer, "on_sync_point", timed),
+        mock.patch.object(FitLoop, "on_sync_point", timed),
         mock.patch.object(background, "has_memory_for", return_value=in_background),
     ):
         settings = Settings(

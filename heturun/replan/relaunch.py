@@ -44,7 +44,7 @@ from heturun.launch.supervisor.job import (
     private_folder,
     serve_status,
 )
-from heturun.launch.supervisor.snapshot import JobSnapshot
+from heturun.launch.supervisor.job_view import JobView
 from heturun.replan.admission import Member
 from heturun.replan.member_links import MemberLinks
 from heturun.replan.members import Members
@@ -604,13 +604,13 @@ class Relauncher:
         how_often = "once" if times == 1 else f"{times} times"
         return [f"heturun: the job was relaunched {how_often}: {'; '.join(reasons)}", *kept]
 
-    def _snapshot(self, seconds: float) -> JobSnapshot:
+    def _snapshot(self, seconds: float) -> JobView:
         job = self._job
         doing = self._doing
         if job is not None and not doing:
-            return replace(job.snapshot(seconds), relaunches=self._attempt.relaunches)
+            return replace(job.view(seconds), relaunches=self._attempt.relaunches)
         notes = tuple((time.monotonic() - when, line) for when, line in list(self._console.notes))
-        return JobSnapshot(
+        return JobView(
             command=shown(self._first.command),
             seconds=seconds,
             pipelines=(),

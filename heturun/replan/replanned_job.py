@@ -11,8 +11,8 @@ from typing_extensions import override
 from heturun.launch.events import JobEvent, Lost, Signalled
 from heturun.launch.supervisor.elastic_policy import HOST_UNREACHABLE, TooFewPipelines
 from heturun.launch.supervisor.job import EXIT_S, End, Job
+from heturun.launch.supervisor.job_view import SILENT_S, WorkerReport
 from heturun.launch.supervisor.root_cause import USER_ERROR_STATUS, RootCause
-from heturun.launch.supervisor.snapshot import SILENT_S, WorkerReport
 from heturun.replan.policy import Cause, Decision, Situation, Step
 
 REVIEW_S = 0.25  # between two looks at the hosts

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from heturun.launch.supervisor.snapshot import JobSnapshot
+from heturun.launch.supervisor.job_view import JobView
 from heturun.launch.supervisor.status_server import FILE
 from pipeline.cluster import channel
 from pipeline.cluster.cipher import CIPHER_NAME
@@ -59,8 +59,8 @@ class StatusClient:
         self.job = job
         self._channel = channel.connect(job.address, job.key, timeout_s=CONNECT_S)
 
-    def poll(self) -> JobSnapshot | None:
-        """Return the job's current snapshot, or None if it has ended."""
+    def poll(self) -> JobView | None:
+        """Return the job's current view, or None if it has ended."""
         if self.job.cipher != CIPHER_NAME:  # its launcher would hang up, as if the job had ended
             raise UserError(OTHER_VERSION)
         try:
@@ -71,7 +71,7 @@ class StatusClient:
         if reply is None:
             return None
         try:
-            return JobSnapshot.from_values(reply)
+            return JobView.from_values(reply)
         except (KeyError, TypeError, ValueError):
             raise UserError(OTHER_VERSION) from None
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from html import escape
 
-from heturun.launch.supervisor.snapshot import JobSnapshot, WorkerSnapshot
+from heturun.launch.supervisor.job_view import JobView, WorkerView
 from heturun.top.table import COLUMNS, TableRow, head, losses, notes, select_rows
 
 MAX_ROWS = 200
@@ -53,34 +53,34 @@ setTimeout(look, 1000);
 """
 
 
-def page(snapshot: JobSnapshot) -> str:
+def page(view: JobView) -> str:
     """Return the complete HTML page."""
     return (
         '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
         f"<title>heturun top</title>\n<style>{STYLE}</style>\n</head>\n<body>\n"
-        f'<main>{render_body(snapshot)}</main>\n<p id="over"></p>\n<script>{SCRIPT}</script>\n</body>\n</html>\n'
+        f'<main>{render_body(view)}</main>\n<p id="over"></p>\n<script>{SCRIPT}</script>\n</body>\n</html>\n'
     )
 
 
-def render_body(snapshot: JobSnapshot) -> str:
+def render_body(view: JobView) -> str:
     """Return the part of the page that is refreshed."""
-    rows, more = select_rows(snapshot, MAX_ROWS)
+    rows, more = select_rows(view, MAX_ROWS)
     titles = "".join(
         f'<th{_kind(column.numbers)} title="{escape(column.meaning)}">{escape(column.title)}</th>' for column in COLUMNS
     )
-    below = [*([more] if more else []), *losses(snapshot)]
+    below = [*([more] if more else []), *losses(view)]
     return "\n".join(
         [
-            f"<h1>{escape(snapshot.command)}</h1>",
-            f'<p class="head">{escape(head(snapshot))}</p>',
+            f"<h1>{escape(view.command)}</h1>",
+            f'<p class="head">{escape(head(view))}</p>',
             f'<div class="wide"><table>\n<thead><tr>{titles}<th>time split</th></tr></thead>',
             f"<tbody>\n{chr(10).join(map(_row, rows))}\n</tbody></table></div>",
             f'<p class="legend">time split:{_swatch("own")}compute'
             f"{_swatch('waits')}sync wait{_swatch('idle')}other</p>",
             *(f"<p>{escape(line)}</p>" for line in below),
             '<ul class="notes">',
-            *(f"<li>{escape(line)}</li>" for line in reversed(notes(snapshot))),
+            *(f"<li>{escape(line)}</li>" for line in reversed(notes(view))),
             "</ul>",
         ]
     )
@@ -96,7 +96,7 @@ def _row(row: TableRow) -> str:
     return f'<tr class="{classes}">{cells}<td>{_bar(row.worker)}</td></tr>'
 
 
-def _bar(worker: WorkerSnapshot) -> str:
+def _bar(worker: WorkerView) -> str:
     """Return an SVG bar of a worker's compute, sync and other time."""
     if worker.busy is None or worker.waits is None:
         return ""

@@ -13,14 +13,14 @@ from urllib.parse import parse_qs, urlsplit
 
 from typing_extensions import override
 
-from heturun.launch.supervisor.snapshot import JobSnapshot
+from heturun.launch.supervisor.job_view import JobView
 from heturun.top.discovery import StatusClient
 from heturun.top.html_view import page, render_body
 from pipeline.cluster.channel import join_address, split_address
 from pipeline.errors import UserError
 
 LOOPBACK = "127.0.0.1"
-FRESH_S = 0.5  # all browsers share a snapshot for this long
+FRESH_S = 0.5  # all browsers share a view for this long
 LINGER_S = 3.0  # keep serving after the job ends, so that open pages notice
 REQUEST_S = 10.0
 HEADERS = {
@@ -57,17 +57,17 @@ class CachedStatusClient:
 
     def __init__(self, client: StatusClient) -> None:
         self._client, self._lock = client, threading.Lock()
-        self._snapshot: JobSnapshot | None = None
+        self._view: JobView | None = None
         self._time = 0.0
         self.over = threading.Event()
 
-    def poll(self) -> JobSnapshot | None:
+    def poll(self) -> JobView | None:
         with self._lock:
-            if not self.over.is_set() and (self._snapshot is None or time.monotonic() >= self._time + FRESH_S):
-                self._snapshot, self._time = self._client.poll(), time.monotonic()
-                if self._snapshot is None:
+            if not self.over.is_set() and (self._view is None or time.monotonic() >= self._time + FRESH_S):
+                self._view, self._time = self._client.poll(), time.monotonic()
+                if self._view is None:
                     self.over.set()
-            return self._snapshot
+            return self._view
 
 
 class PageServer(ThreadingHTTPServer):
@@ -100,10 +100,10 @@ class PageRequest(BaseHTTPRequestHandler):
             self._respond(HTTPStatus.FORBIDDEN, "Missing or wrong token. Open the URL that heturun top printed.")
         elif url.path not in ("/", "/now"):
             self._respond(HTTPStatus.NOT_FOUND, "Not found.")
-        elif (snapshot := self.server.shared.poll()) is None:
+        elif (view := self.server.shared.poll()) is None:
             self._respond(HTTPStatus.GONE, "The job has ended.")
         else:
-            self._respond(HTTPStatus.OK, page(snapshot) if url.path == "/" else render_body(snapshot))
+            self._respond(HTTPStatus.OK, page(view) if url.path == "/" else render_body(view))
 
     def _respond(self, status: HTTPStatus, text: str) -> None:
         body = text.encode()

@@ -1,4 +1,4 @@
-"""Text rendering of a `JobSnapshot` for `heturun top`, fitted to the terminal's size.
+"""Text rendering of a `JobView` for `heturun top`, fitted to the terminal's size.
 
     heturun top  python3 train_resnet.py --preduce
     0:12:31  92.4 samples/s  2 of 2 pipelines training
@@ -16,16 +16,16 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import NamedTuple
 
-from heturun.launch.supervisor.snapshot import JobSnapshot, PipelineSnapshot, WorkerSnapshot
+from heturun.launch.supervisor.job_view import JobView, PipelineView, WorkerView
 from pipeline.core.io.formatting import align_columns, human_bytes
 
 
 class TableRow(NamedTuple):
     """A row for one worker or for a whole pipeline. `stages` is the text of the stage column."""
 
-    pipeline: PipelineSnapshot
+    pipeline: PipelineView
     stages: str
-    worker: WorkerSnapshot
+    worker: WorkerView
     first: bool  # the first row of its pipeline
 
 
@@ -93,12 +93,12 @@ def _loss(loss: float) -> str:
 # --- rows
 
 
-def select_rows(snapshot: JobSnapshot, max_rows: int | None = None) -> tuple[list[TableRow], str]:
+def select_rows(view: JobView, max_rows: int | None = None) -> tuple[list[TableRow], str]:
     """Return at most `max_rows` rows (None: no limit) and a line that summarises the omitted pipelines."""
-    workers = [row for pipeline in snapshot.pipelines for row in _stages(pipeline, snapshot.workers)]
+    workers = [row for pipeline in view.pipelines for row in _stages(pipeline, view.workers)]
     if max_rows is None or len(workers) <= max_rows:
         return workers, ""
-    whole = [_as_one(rows) for pipeline in snapshot.pipelines if (rows := _stages(pipeline, snapshot.workers))]
+    whole = [_as_one(rows) for pipeline in view.pipelines if (rows := _stages(pipeline, view.workers))]
     if len(whole) <= max_rows:
         return whole, ""
     by_priority = sorted(whole, key=lambda row: (row.pipeline.state == "training", row.worker.samples_per_s or 0.0))
@@ -109,7 +109,7 @@ def select_rows(snapshot: JobSnapshot, max_rows: int | None = None) -> tuple[lis
     )
 
 
-def _stages(pipeline: PipelineSnapshot, workers: Iterable[WorkerSnapshot]) -> list[TableRow]:
+def _stages(pipeline: PipelineView, workers: Iterable[WorkerView]) -> list[TableRow]:
     own = [worker for worker in workers if worker.pipeline == pipeline.number]
     return [TableRow(pipeline, str(worker.stage), worker, first=not place) for place, worker in enumerate(own)]
 
@@ -125,24 +125,24 @@ def _as_one(rows: Sequence[TableRow]) -> TableRow:
 # --- lines
 
 
-def head(snapshot: JobSnapshot) -> str:
+def head(view: JobView) -> str:
     """Return the job's summary line."""
-    training = sum(pipeline.state == "training" for pipeline in snapshot.pipelines)
+    training = sum(pipeline.state == "training" for pipeline in view.pipelines)
     parts = [
-        str(timedelta(seconds=int(snapshot.seconds))),
-        f"{snapshot.samples_per_s:.1f} samples/s",
-        f"{training} of {len(snapshot.pipelines)} pipelines training",
-        f"relaunched {_times(snapshot.relaunches)}" if snapshot.relaunches else "",
-        snapshot.progress,
+        str(timedelta(seconds=int(view.seconds))),
+        f"{view.samples_per_s:.1f} samples/s",
+        f"{training} of {len(view.pipelines)} pipelines training",
+        f"relaunched {_times(view.relaunches)}" if view.relaunches else "",
+        view.progress,
     ]
     return "  ".join(part for part in parts if part)
 
 
-def losses(snapshot: JobSnapshot) -> list[str]:
+def losses(view: JobView) -> list[str]:
     """Return one line for each pipeline that has been lost."""
     return [
         f"pipeline {one.number}: lost {_times(one.lost)}, rejoined {_times(one.joined)}, {_restarts(one.restarts)}"
-        for one in snapshot.pipelines
+        for one in view.pipelines
         if one.lost
     ]
 
@@ -155,21 +155,21 @@ def _restarts(count: int) -> str:
     return f"{count or 'no'} restart{'' if count == 1 else 's'}"
 
 
-def notes(snapshot: JobSnapshot) -> list[str]:
+def notes(view: JobView) -> list[str]:
     """Return the launcher's latest messages, oldest first."""
-    return [f"{timedelta(seconds=int(age_s))} ago: {line}" for age_s, line in snapshot.notes]
+    return [f"{timedelta(seconds=int(age_s))} ago: {line}" for age_s, line in view.notes]
 
 
-def render_lines(snapshot: JobSnapshot, *, width: int | None = None, height: int | None = None) -> list[str]:
+def render_lines(view: JobView, *, width: int | None = None, height: int | None = None) -> list[str]:
     """Render the whole view; a `width` or `height` of None means no limit."""
-    top = [f"heturun top  {snapshot.command}", head(snapshot), ""]
-    below = losses(snapshot)
+    top = [f"heturun top  {view.command}", head(view), ""]
+    below = losses(view)
     if height is not None:
         below = below[: max(1, height // 6)]
     max_rows = None if height is None else max(2, height - len(top) - 2 - len(below))
-    rows, more = select_rows(snapshot, max_rows)
+    rows, more = select_rows(view, max_rows)
     lines = [*top, *_table_lines(rows, width), *([more] if more else []), *below]
-    messages = notes(snapshot)
+    messages = notes(view)
     if height is None or height - len(lines) > 1:
         lines += ["", *(messages if height is None else messages[-(height - len(lines) - 1) :])] if messages else []
     return [line.rstrip() if width is None else truncate(line.rstrip(), width) for line in lines]

@@ -7,7 +7,7 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
-from heturun.launch.supervisor.snapshot import JobSnapshot
+from heturun.launch.supervisor.job_view import JobView
 from heturun.top.discovery import StatusClient
 from heturun.top.table import render_lines
 from pipeline.core.io.encoding import write_line
@@ -21,11 +21,11 @@ COLOURS = {"training": "green", "lost": "bold red", "silent": "bold red", "joini
 
 def show_once(client: StatusClient) -> bool:
     """Print the job's current status; return whether it is still running."""
-    snapshot = client.poll()
-    if snapshot is None:
+    view = client.poll()
+    if view is None:
         return False
     wide = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
-    for line in render_lines(snapshot, width=wide):
+    for line in render_lines(view, width=wide):
         write_line(line, sys.stdout)
     return True
 
@@ -46,19 +46,19 @@ def _follow_in_place(client: StatusClient) -> None:
 
     last, console = None, Console()
     with Live(console=console, screen=True, auto_refresh=False) as live:
-        while (snapshot := client.poll()) is not None:
-            last = snapshot
-            live.update(coloured(snapshot, width=console.width, height=console.height), refresh=True)
+        while (view := client.poll()) is not None:
+            last = view
+            live.update(coloured(view, width=console.width, height=console.height), refresh=True)
             time.sleep(EVERY_S)
     if last is not None:  # leaving the alternate screen erases the view
         console.print(coloured(last, width=console.width, height=None))
 
 
-def coloured(snapshot: JobSnapshot, *, width: int, height: int | None) -> Text:
+def coloured(view: JobView, *, width: int, height: int | None) -> Text:
     """Render the view with coloured pipeline states."""
     from rich.text import Text
 
-    lines = render_lines(snapshot, width=width, height=height)
+    lines = render_lines(view, width=width, height=height)
     text = Text("\n".join(lines), no_wrap=True, overflow="crop")
     text.stylize("bold", 0, len(lines[0]))
     text.highlight_regex(r"(?m)^pipeline +stage .*$", style="underline")

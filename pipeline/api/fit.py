@@ -45,7 +45,7 @@ from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.stage.stage import Stage
 from pipeline.train.checks.output_paths import Output, check_outputs_writable
-from pipeline.train.loop.fit_loop import Trainer
+from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import Task
 from pipeline.train.run import train
 from pipeline.train.run_hooks import RunHooks
@@ -263,7 +263,7 @@ def _run(
     )
 
 
-def _evaluated(trainer: Trainer) -> dict[str, Any]:
+def _evaluated(trainer: FitLoop) -> dict[str, Any]:
     monitor = trainer.monitor
     best = trainer.monitor.best_checkpoint()
     return {
@@ -305,7 +305,7 @@ class _FitHooks(RunHooks):
         share_initial_weights(self._blocks, collectives)
 
     @override
-    def after_load(self, trainer: Trainer) -> None:
+    def after_load(self, trainer: FitLoop) -> None:
         share_run(trainer)
         self.microbatches = trainer.settings.microbatches
         if self.module is not None:
@@ -322,14 +322,14 @@ class _FitHooks(RunHooks):
                 put_weights(self.module, stage_weights(stage))
 
     @override
-    def left_out(self, trainer: Trainer) -> None:
+    def left_out(self, trainer: FitLoop) -> None:
         if not self._one_process:  # else the threads that have finished fill the model
             text = f"the job has finished without rank {trainer.world.rank}, which lacks the trained weights"
             get_logger(__name__).warning(f"{text}; its script ends here")
             raise SystemExit(0)
 
     @override
-    def finish(self, trainer: Trainer) -> None:
+    def finish(self, trainer: FitLoop) -> None:
         self.steps = trainer.step_schedule.updates_after(trainer.batches)
         validations = trainer.collectives.from_last_stage(trainer.log.curves()["validations"])
         self.val_losses = tuple(float(value) for _, value in validations)

@@ -31,7 +31,7 @@ from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.bound import MEMBER_LISTS
 from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train.checks.data import StoredFingerprint, check_resumed_data, stored_fingerprint
-from pipeline.train.loop.stepped import LOOP_STATE, SteppedTrainer
+from pipeline.train.loop.stepped import LOOP_STATE, SteppedWorker
 from pipeline.train.lr.user_scheduler import is_torch_scheduler, same_schedule
 from pipeline.train.plan import Split
 from pipeline.train.saving.user_optimizer import UserOptimizerState, check_same_optimizer
@@ -65,7 +65,7 @@ class LoopCheckpoints:
         self._loaded_batch: _LoadedBatch | None = None  # until the next step
         self._global_batch = 0  # the largest since the start or the last load, since an epoch's last may be short
 
-    def note_step(self, trainer: SteppedTrainer, global_batch: int) -> None:
+    def note_step(self, trainer: SteppedWorker, global_batch: int) -> None:
         """Record a step's global batch for checkpoints, and warn if one that was just loaded had another."""
         if global_batch > self._global_batch:
             self._global_batch = global_batch
@@ -84,7 +84,7 @@ class LoopCheckpoints:
                     "another number of steps now; to size it anew, load without scheduler= and step it to the position"
                 )
 
-    def note_data(self, trainer: SteppedTrainer, train: Split) -> None:
+    def note_data(self, trainer: SteppedWorker, train: Split) -> None:
         """Take the fingerprint of new training data, and warn if a checkpoint that was just loaded had others."""
         self._data = stored_fingerprint(train) if trainer.world.stage == 0 else None
         directory, stored = self._loaded
@@ -92,7 +92,7 @@ class LoopCheckpoints:
         if trainer.world.rank == 0:
             check_resumed_data(stored, self._data, directory=directory, run="")
 
-    def save(self, trainer: SteppedTrainer, directory: Path, scheduler: LRScheduler | None) -> None:
+    def save(self, trainer: SteppedWorker, directory: Path, scheduler: LRScheduler | None) -> None:
         """Write a checkpoint; all ranks call it.
 
         Raises:

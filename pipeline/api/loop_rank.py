@@ -34,7 +34,7 @@ from pipeline.models.shared import with_all_ties
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer
-from pipeline.train.loop.stepped import SteppedTrainer
+from pipeline.train.loop.stepped import SteppedWorker
 from pipeline.train.plan import Evaluation, Task
 from pipeline.train.run import train, write_trace
 from pipeline.train.run_hooks import RunHooks
@@ -103,7 +103,7 @@ class LoopRank:
             raise _cannot_rejoin(world)
         settings, task = prepare_run(settings, task, world)
         settings, collectives = join_replicas(settings, world)
-        self.trainer, machine = open_worker(SteppedTrainer, settings, task, collectives, hooks=_ShareWeights(task))
+        self.trainer, machine = open_worker(SteppedWorker, settings, task, collectives, hooks=_ShareWeights(task))
         self._cleanup.enter_context(machine.until_preempted())
         self.generation = Generation(model, self.trainer)
         self._note_parameters()

@@ -13,7 +13,7 @@ from pipeline.loading.seeding import generator_lock
 from pipeline.loading.user_sampler import Loaded, SamplerOrder
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
-from pipeline.train.loop.fit_loop import Trainer
+from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import sampler_order
 
 
@@ -46,7 +46,7 @@ def stored_order(resume: ResumeState | None) -> str | None:
     return dcp.read_values(resume.folder).get("order")
 
 
-def share_run(trainer: Trainer) -> None:
+def share_run(trainer: FitLoop) -> None:
     """Give all ranks of `fit` the leader's order of each epoch that is left."""
     order = sampler_order(trainer.task.train)
     collectives = trainer.collectives

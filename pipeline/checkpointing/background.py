@@ -1,4 +1,4 @@
-"""Write checkpoints in the background, from a snapshot in host memory.
+"""Write checkpoints in the background, from a copy in host memory.
 
     training thread   make the temporary directory (collective) ── copy the state ── train on
     writer thread                                                    write the tensors, then stage-N.json
@@ -38,10 +38,10 @@ from pipeline.errors import UserError
 
 POLL_S = 0.05
 REPLICAS_S = 10.0  # for the other pipelines' own checkpoints, which began earlier and are smaller
-MEMORY_SHARE = 0.5  # of the host's free memory that the snapshots may take
+MEMORY_SHARE = 0.5  # of the host's free memory that the copies may take
 
 
-class Snapshot:
+class StagingBuffers:
     """Host buffers for a copy of some tensors. They are reused, since touching new memory costs more than the copy."""
 
     def __init__(self) -> None:
@@ -135,7 +135,7 @@ class BackgroundWrite:
     def start(
         cls,
         request: CheckpointRequest,
-        snapshot: Snapshot,
+        buffers: StagingBuffers,
         *,
         after: BackgroundWrite | None,
         workers: int,
@@ -156,13 +156,13 @@ class BackgroundWrite:
             group=request.group,
             writer=request.writer,
             ask=request.ask,
-            able=has_memory_for(snapshot.missing_bytes(request.tensors), workers=workers),
+            able=has_memory_for(buffers.missing_bytes(request.tensors), workers=workers),
             on_folder=lambda directory, stage: _writing(directory, stage).touch(),
         )
         if directory is None:
             return None
         write = cls(request, directory, timeout_s=timeout_s)
-        arguments = (snapshot.take(request.tensors), deepcopy(request.values), after)
+        arguments = (buffers.take(request.tensors), deepcopy(request.values), after)
         DeviceThread(target=write._run, args=arguments, name="checkpoint writer").start()
         return write
 
@@ -237,7 +237,7 @@ class BackgroundWrite:
         )
 
     def _is_fenced(self) -> bool:
-        """Return whether this pipeline has been declared lost since the snapshot, as far as this process knows."""
+        """Return whether this pipeline has been declared lost since the copy, as far as this process knows."""
         with suppress(UserError):  # another job holds the lock, which is an error and no fence
             return self._stage == 0 and self._request.writer().generation != self._generation
         return False

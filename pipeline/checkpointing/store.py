@@ -30,7 +30,7 @@ from pipeline.errors import Preempted, UserError, attempt
 from pipeline.replicas.collectives import Collectives
 
 if TYPE_CHECKING:
-    from pipeline.checkpointing.background import BackgroundWrite, CheckpointRequest, Snapshot
+    from pipeline.checkpointing.background import BackgroundWrite, CheckpointRequest, StagingBuffers
 
 logger = get_logger(__name__)
 
@@ -60,7 +60,7 @@ class CheckpointStore:
         self.run = ""
         self._lock: DirectoryLock | None = None
         self._writes: dict[str, BackgroundWrite] = {}  # those of one sync point, in order
-        self._snapshots: dict[str, Snapshot] = {}
+        self._buffers: dict[str, StagingBuffers] = {}
         self.failure = ""
 
     @contextmanager
@@ -215,15 +215,15 @@ class CheckpointStore:
 
     def _write(self, kind: str, request: CheckpointRequest, *, background: bool) -> Path | None:
         """Start a background write and return None, or else write now and return the checkpoint."""
-        from pipeline.checkpointing.background import BackgroundWrite, Snapshot
+        from pipeline.checkpointing.background import BackgroundWrite, StagingBuffers
 
-        assert kind not in self._writes, "the snapshot is still being written"
+        assert kind not in self._writes, "the copy is still being written"
         world = self._collectives.world
         earlier_write = next(iter(self._writes.values()), None)
         if background:
-            snapshot = self._snapshots.setdefault(kind, Snapshot())
+            buffers = self._buffers.setdefault(kind, StagingBuffers())
             write = BackgroundWrite.start(
-                request, snapshot, after=earlier_write, workers=world.local_size, timeout_s=world.timeout_s
+                request, buffers, after=earlier_write, workers=world.local_size, timeout_s=world.timeout_s
             )
             if write is not None:
                 self._writes[kind] = write
@@ -280,7 +280,7 @@ class CheckpointStore:
             for write in self._writes.values():
                 write.wait(max(0.0, deadline - monotonic()))
                 write.cancel()
-            self._snapshots.clear()
+            self._buffers.clear()
 
     def writer(self) -> Writer:
         """Return this pipeline's identity as a writer; raises `UserError` if another job holds the lock."""

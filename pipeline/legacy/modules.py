@@ -132,7 +132,7 @@ MOVED_MODULES = {
     "heturun.top.finding": "heturun.top.discovery",
     "heturun.top.page": "heturun.top.html_view",
     "heturun.top.screen": "heturun.top.terminal",
-    "heturun.top.sight": "heturun.launch.supervisor.snapshot",
+    "heturun.top.sight": "heturun.launch.supervisor.job_view",
     "pipeline.cluster.control": "pipeline.cluster.launcher_client",
     "pipeline.cluster.cores": "pipeline.cluster.cpu_limits",
     "pipeline.cluster.edition": "pipeline.cluster.version_check",
@@ -512,4 +512,6 @@ MOVED_MODULES = {
     "pipeline.train.watchdog": "pipeline.train.loop.watchdog",
     "pipeline.train.weight_order": "pipeline.train.loop.weight_order",
     "pipeline.train.worker": "pipeline.train.loop.worker",
+    "heturun.launch.supervisor.snapshot": "heturun.launch.supervisor.job_view",
+    "pipeline.models.snapshot": "pipeline.models.python_state",
 }

@@ -195,6 +195,22 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "samples_at_once": "microbatch_size",
     },
     "pipeline.train.run": {"say_on_rank_zero": "log_on_rank_zero"},
-    "pipeline.training": {"EVEN": "NO_SLOWDOWNS", "Pace": "EmulatedTiming", "data_plan": "make_sampler"},
+    "pipeline.training": {
+        "Trainer": "FitLoop",
+        "EVEN": "NO_SLOWDOWNS",
+        "Pace": "EmulatedTiming",
+        "data_plan": "make_sampler",
+    },
     "pipeline.transport": {"Who": "WorkerId"},
+    "pipeline.train.loop.fit_loop": {"Trainer": "FitLoop"},
+    "pipeline.train.loop.stepped": {"SteppedTrainer": "SteppedWorker"},
+    "pipeline.models.python_state": {"Snapshot": "PythonState"},
+    "pipeline.checkpointing.background": {"Snapshot": "StagingBuffers"},
+    "pipeline.cluster.snapshots.store": {"Attempt": "SnapshotOrders"},
+    "heturun.launch.supervisor.job_view": {
+        "build_snapshot": "build_view",
+        "PipelineSnapshot": "PipelineView",
+        "WorkerSnapshot": "WorkerView",
+        "JobSnapshot": "JobView",
+    },
 }

@@ -25,8 +25,8 @@ from typing_extensions import override
 from pipeline.errors import UserError
 from pipeline.models import stand_ins
 from pipeline.models.global_rng import kept_generators
+from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.quantised import Attached, attached_tensors
-from pipeline.models.snapshot import Reachable, Snapshot
 from pipeline.models.tensor_access import (
     FIRST_ARGUMENT_ONLY,
     GRAD_FLAGS,
@@ -105,7 +105,7 @@ class Probe(TorchFunctionMode):
         with _ONE_AT_A_TIME, kept_generators(self.device), ExitStack() as stack:
             with _plainly():
                 self.reachable = Reachable(self.model, self._code)
-                self.snapshot = Snapshot(self.reachable.holders)
+                self.python_state = PythonState(self.reachable.holders)
                 self._originals = self._take_stock()
                 stack.callback(self._close)
             if "torch._dynamo" in sys.modules:  # else nothing is compiled; a trial would use up the recompilations
@@ -147,7 +147,7 @@ class Probe(TorchFunctionMode):
         self.unload()
         self.note_writes()
         with _plainly():
-            self.snapshot.restore()
+            self.python_state.restore()
             for original in self._originals.values():
                 _clear(original)
                 if original.value is not None and original.is_weight:
@@ -264,7 +264,7 @@ class Probe(TorchFunctionMode):
     def _close(self) -> None:
         with _plainly():
             self._moved.close()
-            self.snapshot.restore()
+            self.python_state.restore()
             for original in self._originals.values():
                 tensor = original.tensor
                 _clear(original)

@@ -28,7 +28,7 @@ from pipeline.checkpointing.selection import find_damage, select_checkpoint
 from pipeline.checkpointing.store import check_empty
 from pipeline.cluster.snapshots.frozen import FrozenTensor, left_out_of
 from pipeline.cluster.snapshots.plan import KEPT, TRANSIENT, SnapshotId
-from pipeline.cluster.snapshots.store import FINISHED, Attempt, SnapshotStore, local_store
+from pipeline.cluster.snapshots.store import FINISHED, SnapshotOrders, SnapshotStore, local_store
 from pipeline.core.device_thread import DeviceThread
 from pipeline.core.extra_arguments import ATTEMPT, started_for
 from pipeline.core.log import get_logger
@@ -37,7 +37,7 @@ from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 
 if TYPE_CHECKING:
-    from pipeline.checkpointing.background import Snapshot
+    from pipeline.checkpointing.background import StagingBuffers
 
 logger = get_logger(__name__)
 rank_zero_logger = get_logger(__name__, rank_zero_only=True)
@@ -100,7 +100,7 @@ class Snapshots:
         run: the id of the run in the manifests; that of the job by default.
     """
 
-    def __init__(self, store: SnapshotStore, begun: Attempt, interval: str) -> None:
+    def __init__(self, store: SnapshotStore, begun: SnapshotOrders, interval: str) -> None:
         self._store = store
         self._attempt = begun
         self.interval = interval
@@ -110,7 +110,7 @@ class Snapshots:
         self._collectives: Collectives
         self._directory: Path | None = None  # if it is shared
         self._frozen = FrozenWriter(store)
-        self._buffers: Snapshot | None = None
+        self._buffers: StagingBuffers | None = None
         self._writing: DeviceThread | None = None
         self._sent: dict[str, float] = {}  # this rank's votes on what `send` has written
 
@@ -247,7 +247,7 @@ class Snapshots:
         Raises:
             PeerLost, Fenced: as `dcp.save`.
         """
-        from pipeline.checkpointing.background import Snapshot, has_memory_for
+        from pipeline.checkpointing.background import StagingBuffers, has_memory_for
 
         self.wait()
         is_wanted = not background or len(self._store.snapshots()) <= KEPT
@@ -268,7 +268,7 @@ class Snapshots:
             if problem:
                 logger.warning(f"{warning}: {problem}")
 
-        buffers = self._buffers or Snapshot()
+        buffers = self._buffers or StagingBuffers()
         workers = self._collectives.world.local_size
         if background and has_memory_for(buffers.missing_bytes(tensors), workers=workers):
             self._buffers = buffers

@@ -60,7 +60,7 @@ class ReplicaSection(NamedTuple):
     health: ReplicaHealth
 
 
-class _Attempt(NamedTuple):
+class _AverageResult(NamedTuple):
     """A section's attempt at a final average: its group, the mean unless it failed, and the lost servers."""
 
     group: Group
@@ -414,7 +414,7 @@ class ElasticReplicas:
                 return means, members
         raise AssertionError("count() has no end")
 
-    def _try_average(self, local: Sequence[Tensor], attempt: int, position: int) -> _Attempt:
+    def _try_average(self, local: Sequence[Tensor], attempt: int, position: int) -> _AverageResult:
         """Average a section. A plain mean takes the memory of its vector, unless this replica continues with that."""
         client, x, (endpoint, sync, _, copy_buffers, _) = self._group.client, local[position], self._sections[position]
         is_plain = getattr(sync.final_average, "__func__", None) is BaseSynchroniser.final_average
@@ -425,7 +425,7 @@ class ElasticReplicas:
         lost = client.lost_servers
         context = replace(self._group.context_of(endpoint), overwrites=overwrites)
         mean = drive_generator(sync.final_average(x, group), context)  # None: the survivors try again
-        return _Attempt(group, mean if copy_buffers(group) else None, lost)
+        return _AverageResult(group, mean if copy_buffers(group) else None, lost)
 
     def _learn_end(self) -> int:
         """Return the global batch index at which the segment has ended; it is final once a final group has formed."""

@@ -1,4 +1,4 @@
-"""The interface between the training loop (`pipeline.train.loop.fit_loop.Trainer.run`) and the replicas of a stage.
+"""The interface between the training loop (`pipeline.train.loop.fit_loop.FitLoop.run`) and the replicas of a stage.
 
     initial_sync ── begin_segment ── (train) ── final_sync ── (validate, checkpoint) ── next_segment ── ... ── close
                          ▲                                                                  │

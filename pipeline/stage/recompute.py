@@ -23,9 +23,9 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from pipeline.models.forward_code import may_differentiate, may_write_weights
 from pipeline.models.global_rng import kept_generators
+from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.replay.blocks import Segment
 from pipeline.models.replay.intercept import Unit, checkpoint_region
-from pipeline.models.snapshot import Reachable, Snapshot
 from pipeline.stage.blocks import BlockModule
 from pipeline.stage.rng import generators_of
 
@@ -52,7 +52,7 @@ class ForwardState:
 
     def save(self) -> Callable[[], None]:
         """Return a function that restores the present state."""
-        snapshot, tensors = Snapshot(self._holders), self._tensors()
+        snapshot, tensors = PythonState(self._holders), self._tensors()
         live = [tensor.data for tensor in tensors]  # whose writes autograd does not see
         kept = [tensor.clone() for tensor in live]
 
@@ -157,7 +157,7 @@ class _Call:
         self._variables = copy_context()
 
     def _save(self) -> list[Callable[[], object]]:
-        return [self._layer.state.save(), Snapshot(self._objects).restore]
+        return [self._layer.state.save(), PythonState(self._objects).restore]
 
     def __call__(self, anchor: Tensor) -> Any:
         if self._given is not None:

@@ -27,11 +27,11 @@ from pipeline.errors import UserError
 from pipeline.models.boundary import caller, from_inputs, is_differentiable, pack, to_outputs, unpack, writable
 from pipeline.models.forward_code import may_be_sparse, may_recompute, may_unfreeze
 from pipeline.models.origins import Origins
+from pipeline.models.python_state import Reachable
 from pipeline.models.quantised import is_packed
 from pipeline.models.replay.blocks import fused, instance_of, layers_of
 from pipeline.models.replay.intercept import UnitSeeds
 from pipeline.models.replay.outputs import active_recorder
-from pipeline.models.snapshot import Reachable
 from pipeline.models.tensor_access import hook_tables, without_hooks
 from pipeline.models.tensor_subclasses import flattened
 from pipeline.schedules.program import MAX_KEPT_BY_LAYER

@@ -9,7 +9,7 @@ from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.replicas.collectives import StaticCollectives
 from pipeline.settings import Settings
-from pipeline.train.loop.fit_loop import Trainer
+from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import Task
 from pipeline.train.run_hooks import NO_HOOKS, RunHooks
 from pipeline.train.startup import open_worker
@@ -29,7 +29,7 @@ def evaluate(settings: Settings, task: Task, world: World, *, hooks: RunHooks = 
         raise UserError("evaluation needs validation samples: give a data set that has a validation split")
     settings = replace(settings, resume=settings.resume_directory, checkpoint=None)  # nothing is written there
     collectives = StaticCollectives(world)
-    trainer, _ = open_worker(Trainer, settings, task, collectives, hooks=hooks, trains=False)
+    trainer, _ = open_worker(FitLoop, settings, task, collectives, hooks=hooks, trains=False)
     trainer.checkpoints.load()
     hooks.after_load(trainer)
     collectives.barrier()

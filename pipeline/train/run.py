@@ -36,7 +36,7 @@ from pipeline.settings import Settings
 from pipeline.stage.rng import python_and_numpy_states
 from pipeline.train.checks.preflight import check_weights
 from pipeline.train.evaluate import evaluate
-from pipeline.train.loop.fit_loop import Trainer
+from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.loop.watchdog import ending_if_hung
 from pipeline.train.loop.worker import Worker
 from pipeline.train.plan import Split, Task
@@ -107,7 +107,7 @@ def _catching_signals(settings: Settings, world: World) -> AbstractContextManage
 
 
 @contextmanager
-def _closing_if_preempted(trainer: Trainer) -> Iterator[None]:
+def _closing_if_preempted(trainer: FitLoop) -> Iterator[None]:
     """Close the logs if the body stops on a signal; if the whole job does, no rank exits before all have saved."""
     try:
         yield
@@ -134,7 +134,7 @@ def train_rank(
 ) -> None:
     """Plan the run, build the trainer, train and write the results, over `transport` or that of --backend."""
     world = collectives.world
-    trainer, machine = open_worker(Trainer, settings, task, collectives, transport, hooks=hooks, snapshots=snapshots)
+    trainer, machine = open_worker(FitLoop, settings, task, collectives, transport, hooks=hooks, snapshots=snapshots)
     checkpoints = trainer.checkpoints
     trace_failure = ""
     summary_failure = ""
@@ -201,7 +201,7 @@ def write_trace(trainer: Worker) -> str:
     return ""
 
 
-def write_summary(trainer: Trainer) -> str:
+def write_summary(trainer: FitLoop) -> str:
     """Gather all ranks' reports, print the summary and write it to --out; return why writing failed, or "".
 
     The lowest live rank does this. If it is lost meanwhile, the next one takes over.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pipeline.replicas.collectives import Collectives
-from pipeline.train.loop.fit_loop import Trainer
+from pipeline.train.loop.fit_loop import FitLoop
 
 
 class RunHooks:
@@ -20,13 +20,13 @@ class RunHooks:
     def before_build(self, collectives: Collectives) -> None:
         """Called when the ranks are connected, before the stage is built."""
 
-    def after_load(self, trainer: Trainer) -> None:
+    def after_load(self, trainer: FitLoop) -> None:
         """Called when the stage has its weights, those of --init or --resume included."""
 
-    def finish(self, trainer: Trainer) -> None:
+    def finish(self, trainer: FitLoop) -> None:
         """Called at the end on the ranks that are still in the job; all replicas have the same weights."""
 
-    def left_out(self, trainer: Trainer) -> None:
+    def left_out(self, trainer: FitLoop) -> None:
         """Called last on a rank that has not completed `finish`, because the job has ended without its pipeline."""
 
 

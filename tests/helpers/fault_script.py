@@ -21,7 +21,7 @@ from typing import Any
 
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
-from pipeline.train.loop.fit_loop import Trainer
+from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.saving.checkpoint_manager import CheckpointManager
 from tests.helpers import tiny_task as tiny
 
@@ -41,7 +41,7 @@ class FaultInjector:
         return world.is_last_stage and not world.incarnation and self._faults.get(str(world.pipeline)) == where
 
     def install(self) -> None:
-        trainer: Any = Trainer
+        trainer: Any = FitLoop
         manager: Any = CheckpointManager
         collectives: Any = ElasticCollectives
         replicas: Any = ElasticReplicas
@@ -49,7 +49,7 @@ class FaultInjector:
         average, validate, give = replicas._average, trainer._validate, replicas._serve_state
         may_write, export = replicas.check_may_write, manager._export
 
-        def beginning(self_: Trainer, *arguments: Any, **more: Any) -> None:
+        def beginning(self_: FitLoop, *arguments: Any, **more: Any) -> None:
             self._trainer = self_
             begin(self_, *arguments, **more)
 
@@ -64,7 +64,7 @@ class FaultInjector:
                 die()
             return average(self_, mine)
 
-        def validating(self_: Trainer, **more: Any) -> Any:
+        def validating(self_: FitLoop, **more: Any) -> Any:
             if self.hits(self_.world, "validation"):
                 die()
             return validate(self_, **more)

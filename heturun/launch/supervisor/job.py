@@ -78,8 +78,8 @@ from heturun.launch.supervisor.elastic_policy import (
 )
 from heturun.launch.supervisor.grace_period import GracePeriod
 from heturun.launch.supervisor.hang_report import format_hang_report
+from heturun.launch.supervisor.job_view import JobView, build_view
 from heturun.launch.supervisor.root_cause import RootCause
-from heturun.launch.supervisor.snapshot import JobSnapshot, build_snapshot
 from heturun.launch.supervisor.status_server import StatusServer
 from heturun.replan.members import Members
 from pipeline.cluster.channel import ControlMessage
@@ -227,10 +227,10 @@ class Job:
                 process.stdin.flush()
         return running
 
-    def snapshot(self, seconds: float) -> JobSnapshot:
+    def view(self, seconds: float) -> JobView:
         """Poll the workers, and return what `heturun top` shows of a job that has run for `seconds`. Thread-safe."""
         replies, now, bar = self.control.poller.poll(), time.monotonic(), self.console.bar
-        return build_snapshot(
+        return build_view(
             self.plan.processes,
             self.job_state,
             replies,
@@ -630,17 +630,17 @@ def _run_attempt(job: Job, previous: Job | None, signals: Signals, directory: Pa
             if isinstance(event := previous.events.get(), Signalled):
                 job.events.put(event)
         job.start()
-        serve_status(directory, job.plan.command, job.snapshot)
+        serve_status(directory, job.plan.command, job.view)
         return job.run()
     finally:
         job.kill_all()
 
 
-def serve_status(directory: Path, command: Sequence[str], snapshot: Callable[[float], JobSnapshot]) -> None:
+def serve_status(directory: Path, command: Sequence[str], view: Callable[[float], JobView]) -> None:
     """Answer `heturun top` until this process exits. The job also runs if the status server cannot start."""
     about, started_at = {"pid": os.getpid(), "command": shlex.join(command)}, time.monotonic()
     with contextlib.suppress(OSError):
-        StatusServer(directory, about, lambda: snapshot(time.monotonic() - started_at).to_values())
+        StatusServer(directory, about, lambda: view(time.monotonic() - started_at).to_values())
 
 
 def _shell_status(status: int) -> int:

@@ -1,7 +1,7 @@
 """The launcher's status endpoint for `heturun top`.
 
     heturun top ── request ──► StatusServer ── request ──► every worker    (see `status_poll`)
-                ◄─ snapshot ──              ◄── status ───
+                ◄─ view ──              ◄── status ───
 
 It listens on the loopback interface with its own key, which grants nothing else. Address and key are in a file in the
 job's private directory, readable only by its user; `heturun top` finds jobs by these files.
@@ -27,16 +27,16 @@ FILE = "window.json"
 
 
 class StatusServer:
-    """Serves snapshots of a job to local clients of the same user.
+    """Serves views of a job to local clients of the same user.
 
     Args:
         directory: private directory for the endpoint file.
         about: additional entries of that file.
-        snapshot: returns the current state as JSON values; called from several threads.
+        view: returns the current state as JSON values; called from several threads.
     """
 
-    def __init__(self, directory: Path, about: Mapping[str, Any], snapshot: Callable[[], dict[str, Any]]) -> None:
-        self._key, self._snapshot = secrets.token_bytes(32), snapshot
+    def __init__(self, directory: Path, about: Mapping[str, Any], view: Callable[[], dict[str, Any]]) -> None:
+        self._key, self._view = secrets.token_bytes(32), view
         listener = wire.listen(local_only=True)
         address = wire.join_address("127.0.0.1", int(listener.getsockname()[1]))
         self._pending = PendingConnections(listener)
@@ -64,5 +64,5 @@ class StatusServer:
         channel = wire.accepted(sock, self._key, nonces)
         with suppress(OSError):  # the client has disconnected
             while channel.receive() is not None:
-                channel.send(self._snapshot())
+                channel.send(self._view())
         channel.close()

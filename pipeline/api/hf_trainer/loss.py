@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from pipeline.api.hf_trainer.trl_metrics import TrlMetrics, trl_class
 from pipeline.api.own_module import replaced
-from pipeline.models.snapshot import Reachable, Snapshot
+from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.tensor_access import tensors_in
 
 LONG_RUN_STEPS = 100_000  # stands for the length of a run that has not begun
@@ -103,7 +103,7 @@ class TrainerLoss:
             for name, tensor in reached.tensors.values()
             if tensor.numel() == 1
         ]
-        before = Snapshot({"": attributes, **reached.holders})
+        before = PythonState({"": attributes, **reached.holders})
         try:
             with replaced(self._trainer, log=lambda *args, **kwargs: self.left_out.add("log")):
                 yield

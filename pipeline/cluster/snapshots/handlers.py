@@ -9,7 +9,7 @@ from pathlib import Path
 
 from pipeline.cluster.channel import Channel, ControlMessage, split_address
 from pipeline.cluster.snapshots.plan import SnapshotId
-from pipeline.cluster.snapshots.store import FINISHED, READ, READ_FROZEN, WAS_SAFE, Attempt, Peers, SnapshotStore
+from pipeline.cluster.snapshots.store import FINISHED, READ, READ_FROZEN, WAS_SAFE, Peers, SnapshotOrders, SnapshotStore
 
 INVENTORY, BEGIN, FETCH = "snapshot inventory", "snapshot begin", "snapshot fetch"
 VERIFY, DELETE = "snapshot verify", "snapshot delete"
@@ -48,7 +48,7 @@ class _Host:
 
     def begin(self, message: ControlMessage, _: Channel) -> ControlMessage:
         resumes = None if message["snapshot"] is None else SnapshotId.parse(message["snapshot"])
-        self._store.begin(Attempt(int(message["begins"]), resumes, self._peers(message)))
+        self._store.begin(SnapshotOrders(int(message["begins"]), resumes, self._peers(message)))
         return {}
 
     def fetch(self, message: ControlMessage, _: Channel) -> ControlMessage:

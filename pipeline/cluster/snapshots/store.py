@@ -51,7 +51,7 @@ class Peers(NamedTuple):
     key: str = ""
 
 
-class Attempt(NamedTuple):
+class SnapshotOrders(NamedTuple):
     """What the launcher has told this host about an attempt."""
 
     number: int
@@ -121,7 +121,7 @@ class SnapshotStore:
 
     # --- attempts
 
-    def begin(self, attempt: Attempt) -> None:
+    def begin(self, attempt: SnapshotOrders) -> None:
         """Store an attempt for its workers, and remove what earlier workers have left unfinished."""
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         (self.directory / FINISHED).unlink(missing_ok=True)
@@ -131,13 +131,13 @@ class SnapshotStore:
         fields = [attempt.number, attempt.resumes and str(attempt.resumes), *attempt.peers]
         replace_file(self.directory / _ATTEMPT, [json.dumps(fields).encode()])
 
-    def attempt(self) -> Attempt | None:
+    def attempt(self) -> SnapshotOrders | None:
         """Return the attempt that was begun last, if any."""
         try:
             number, resumes, *peers = parse_json((self.directory / _ATTEMPT).read_bytes())
         except FileNotFoundError:
             return None
-        return Attempt(number, resumes and SnapshotId.parse(resumes), Peers(*peers))
+        return SnapshotOrders(number, resumes and SnapshotId.parse(resumes), Peers(*peers))
 
     def mark(self, name: str) -> None:
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -19,6 +19,7 @@ from pipeline.models.criterion import INPUT_TOKENS
 from pipeline.models.forward_code import may_unfreeze_others
 from pipeline.models.modes import enter_training_mode, saved_modes
 from pipeline.models.origins import Loaded, finish_loading
+from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.quantised import VALUE, free_scales
 from pipeline.models.replay.adapters import Adapter, DerivedValues, adapters_of
 from pipeline.models.replay.batch import BatchFormat, Loss
@@ -33,7 +34,6 @@ from pipeline.models.replay.run import Run, count_tokens, outputs_of, run_trial,
 from pipeline.models.replay.shell import ModuleTree, Shell
 from pipeline.models.replay.trial import CPU, Conditions, trial_of, without_collectives
 from pipeline.models.replay.units import copy_modules, has_extra_state, held_tensors
-from pipeline.models.snapshot import Reachable, Snapshot
 
 
 @dataclass(eq=False, kw_only=True)
@@ -116,7 +116,7 @@ class Recipe:
             instance, probe = Instance(self, trial.model, device), trial.probe
             holders = probe.reachable.holders
             changing = {name: holders[name] for name, _ in self.plan.changed.values() if name in holders}
-            instance.before_forward = Snapshot(changing).restore  # each block must see the same forward
+            instance.before_forward = PythonState(changing).restore  # each block must see the same forward
 
             def blocks() -> Generator[nn.Module, None, None]:
                 for index in range(len(self.plan.starts)):

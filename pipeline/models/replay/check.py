@@ -26,11 +26,11 @@ from pipeline.errors import UserError, attempt
 from pipeline.models.boundary import Tensors
 from pipeline.models.global_rng import seeded
 from pipeline.models.layered import block_seed
+from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.replay.blocks import Instance, Recipe, Segment
 from pipeline.models.replay.intercept import Unit, UnitSeeds
 from pipeline.models.replay.trial import Trial, explained, trial_of, without_collectives
 from pipeline.models.replay.units import COPY_REMEDY
-from pipeline.models.snapshot import Reachable, Snapshot
 from pipeline.models.tensor_access import tensors_in
 
 TOLERANCE, TF32_TOLERANCE, HALF_TOLERANCE = 1e-4, 1e-2, 5e-2  # of a value's norm
@@ -263,7 +263,7 @@ def check_copy_is_private(recipe: Recipe, original: nn.Module, *, threads: bool)
         return
     changed: list[str] = []
     with trial_of(copy, recipe.loss, recipe.conditions) as trial:
-        before = Snapshot(watched)
+        before = PythonState(watched)
 
         def compute(unit: Unit, call: Callable[[], Any]) -> Any:
             result = trial.compute(unit, call)

@@ -64,7 +64,7 @@ class Plan:
         is_traced: false for the one block of a model that trains on one stage.
         joined: the spans that keep several units in one block, the longest first.
         repeats: block -> an earlier one that computes the same on the same shapes.
-        changed: the Python state that a forward changes, as `Snapshot.changes` gives it.
+        changed: the Python state that a forward changes, as `PythonState.changes` gives it.
         temporary: the state that a forward changes and then resets, which an abandoned one would leave behind.
         carried: the attributes in which code outside the units keeps values for the next forward.
         assigned: an attribute that code outside the units assigns in every forward -> the last position of that.

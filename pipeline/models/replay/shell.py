@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.replay.intercept import Compute, Interceptor
 from pipeline.models.replay.plan import Plan
 from pipeline.models.replay.released import FORWARD_DEVICE, Released, release
-from pipeline.models.snapshot import Reachable, Snapshot
 from pipeline.models.tensor_access import placeholder
 
 
@@ -161,14 +161,14 @@ class Shell:
                 vars(module)[name] = value
             self.buffers = {}
 
-    def _temporary_state(self, loss: Any) -> Snapshot | None:
+    def _temporary_state(self, loss: Any) -> PythonState | None:
         if not self._temporary:
             return None
         if self._code is None:
             holders = Reachable(self.model, {"loss": loss}).holders
             self._temporary = {name: each for name, each in self._temporary.items() if each[0] in holders}
             self._code = {name: holders[name] for name, _ in self._temporary.values()}
-        return Snapshot(self._code)
+        return PythonState(self._code)
 
 
 def _after_replay(home: Home, before: Tensor | None) -> Tensor | None:

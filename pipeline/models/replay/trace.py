@@ -13,6 +13,7 @@ from typing_extensions import override
 
 from pipeline.errors import UserError
 from pipeline.models.boundary import Tensors
+from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.replay.batch import BatchFormat, Loss, loss_and_metrics
 from pipeline.models.replay.carried import AttributeWatch, dependencies
 from pipeline.models.replay.intercept import INTERCEPTED, Unit, checkpoint_region
@@ -20,7 +21,6 @@ from pipeline.models.replay.plan import END, Origin, Plan, Span
 from pipeline.models.replay.run import Run
 from pipeline.models.replay.shell import ModuleTree, Shell
 from pipeline.models.replay.trial import Trial
-from pipeline.models.snapshot import Reachable, Snapshot
 from pipeline.models.tensor_access import GRAD_FLAGS, METADATA, function_name, tensors_in
 
 _ESCAPED = "a tensor leaves a layer other than as its result, for example through a hook or a list"
@@ -71,13 +71,13 @@ class Tracer(Run):
         self._foreign_uses = defaultdict[int, set[int]](set)  # id of a parameter outside the model -> positions
         self._previous = 0  # the position of the last event
         self._regions: dict[Any, int] = {}  # frame of a torch.utils.checkpoint call -> the position at its start
-        self._before = self._outside = Snapshot({})  # all Python state at the start, and that outside the units
+        self._before = self._outside = PythonState({})  # all Python state at the start, and that outside the units
 
     def trace(self, batches: BatchFormat, loss: Loss, example: Tensors) -> Tracer:
         """Run the forward, and return this tracer."""
         trial = self._trial
-        self._before = Snapshot(trial.probe.reachable.holders)
-        self._outside = Snapshot(_outside_units(trial.probe.reachable, self._tree))
+        self._before = PythonState(trial.probe.reachable.holders)
+        self._outside = PythonState(_outside_units(trial.probe.reachable, self._tree))
         with trial.forward(), self._watch.watching():
             self(batches, loss, trial.on_device(example))
         self.changed = self._before.changes()

@@ -401,7 +401,7 @@ class VirtualWorker:
     # --- training
 
     def train(self) -> None:
-        """Make the calls of `Trainer.run` on the real `Replicas`; a test keeps the two loops equal."""
+        """Make the calls of `FitLoop.run` on the real `Replicas`; a test keeps the two loops equal."""
         replicas = self.replicas
         with replicas.rejoin_if_fenced():
             replicas.initial_sync(self.replica_state)

@@ -14,7 +14,7 @@ from pipeline.core.options.flags import option
 from pipeline.core.plugins import PLUGIN_SYNTAX
 from pipeline.errors import UserError
 from pipeline.models.forward_code import UNFREEZING, names_of_function
-from pipeline.models.snapshot import Reachable
+from pipeline.models.python_state import Reachable
 from pipeline.stage.optim.bound import BoundOptimizer
 from pipeline.stage.optim.checks import check_optimizer
 from pipeline.stage.optim.copies import copy_optimizer

@@ -1,6 +1,6 @@
 """The training loop of one rank.
 
-    Trainer.run      initial sync ── train_segment ── final sync ── on_sync_point ── train_segment ── ...
+    FitLoop.run      initial sync ── train_segment ── final sync ── on_sync_point ── train_segment ── ...
                                      │                              └─ log, validate, checkpoint
                                      └─ Executor.run: forward, backward, reduce, optimizer.step(), after_update ...
 
@@ -41,7 +41,7 @@ logger = get_logger(__name__)
 TRAFFIC = {"bytes": "mixed_bytes", "payload_bytes": "payload_bytes"}  # key in the log -> key in `Replicas.sync_stats`
 
 
-class Trainer(Worker):
+class FitLoop(Worker):
     """A worker that runs the whole step schedule."""
 
     @override

@@ -1,6 +1,6 @@
 """A `Worker` whose loop is its caller's: `heturun.Pipeline` drives it one batch at a time.
 
-    Trainer.run      initial sync ── begin segment ── train_segment ──── final sync ── on_sync_point ── ...
+    FitLoop.run      initial sync ── begin segment ── train_segment ──── final sync ── on_sync_point ── ...
     here             load ────────── begin_pass ───── step, step, ... ── end_pass ──── validate, save ── ...
 
 Each pass over a data set is one segment. Its length is known only when it begins, and so is the number of passes.
@@ -156,7 +156,7 @@ class _LoopState(ValuesOnly):
         return None
 
 
-class SteppedTrainer(Worker):
+class SteppedWorker(Worker):
     """One rank of a loop that the caller runs. Unless noted, all ranks call each method; `load` comes first.
 
     Attributes:

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from pipeline.cluster.exit_handler import ERROR_STATUS
 from pipeline.core.actions import Action
 from pipeline.core.device_thread import DeviceThread
-from pipeline.train.loop.fit_loop import Trainer
+from pipeline.train.loop.fit_loop import FitLoop
 
 STEP_TIMEOUTS = 2  # for one action of a step; more than one, so that a wait for a peer reports itself first
 OTHER_TIMEOUTS = 10  # for what may compile or save: up to the first update, and between two programs
@@ -48,7 +48,7 @@ def wait_for_hang(newest: Callable[[], Started], warm: Callable[[], bool], ended
 
 
 @contextmanager
-def ending_if_hung(trainer: Trainer) -> Iterator[None]:
+def ending_if_hung(trainer: FitLoop) -> Iterator[None]:
     """Under a launcher, end this process with the stack of the calling thread if the body hangs."""
     world = trainer.world
     started = trainer.executor.flight_recorder.started

@@ -24,7 +24,7 @@ from pipeline.models.layered import build_blocks
 from pipeline.models.profiler import SizeProbe, profile_blocks
 from pipeline.models.replay.blocks import fused
 from pipeline.models.replay.cut import CutOptions, cut
-from pipeline.train.loop import fit_loop as trainer
+from pipeline.train.loop.fit_loop import FitLoop
 from tests.conftest import ROOT
 from tests.helpers.habits import Layer, Moving, Net, X, Y, cross_entropy, through
 from tests.helpers.log_capture import logged_lines
@@ -59,8 +59,8 @@ def fit_in_threads(model, stages, monkeypatch, **options):
     """Return the blocks per stage of a job on `X` and `Y`."""
     options = {"batch_size": 8, "microbatches": 2, "log_level": "info"} | options
     arguments = {name: options.pop(name) for name in ("val", "check") if name in options}
-    settings, plans, run = resolve_options(options, []).settings, [], trainer.Trainer.run
-    monkeypatch.setattr(trainer.Trainer, "run", lambda self: (plans.append(self.plan), run(self)))
+    settings, plans, run = resolve_options(options, []).settings, [], FitLoop.run
+    monkeypatch.setattr(FitLoop, "run", lambda self: (plans.append(self.plan), run(self)))
     train_in_threads(settings, task_for_threads(model, (X, Y), settings, **arguments), pipelines=1, stages=stages)
     return plans[0].counts
 

@@ -120,14 +120,14 @@ def test_frozen_stage_is_reported_as_not_replying(tmp_path: Path) -> None:
 import threading
 sys.path.insert(0, {str(ROOT)!r})
 from tests.helpers import tiny_task as tiny
-from pipeline.train.loop.fit_loop import Trainer
+from pipeline.train.loop.fit_loop import FitLoop
 if rank == 1:
-    updated = Trainer.after_update
+    updated = FitLoop.after_update
     def freeze(self, microbatch):
         updated(self, microbatch)
         if microbatch > 20:
             os.kill(os.getpid(), signal.SIGSTOP)
-    Trainer.after_update = freeze
+    FitLoop.after_update = freeze
 sys.argv = ["tiny.py", {str(tmp_path)!r}, {values!r}, "{{}}"]
 tiny.main()
 """

@@ -24,7 +24,7 @@ import pytest
 from heturun.launch.events import Closed, Elastic, Exited, Published, Started
 from heturun.launch.process_plan import Process
 from heturun.launch.supervisor.elastic_policy import FaultPolicy, SupervisorState
-from heturun.launch.supervisor.snapshot import JobSnapshot, PipelineSnapshot, WorkerSnapshot, build_snapshot
+from heturun.launch.supervisor.job_view import JobView, PipelineView, WorkerView, build_view
 from heturun.launch.supervisor.status_poll import StatusPoller, StatusReply
 from heturun.launch.supervisor.status_server import StatusServer
 from heturun.top.discovery import StatusClient, attach, find_jobs
@@ -122,14 +122,12 @@ def job_state(*events: Any) -> SupervisorState:
     return made
 
 
-def poll(
-    made: SupervisorState, rows: dict[int, dict[str, Any]], *, now: float = 1.0, heard: float = 1.0
-) -> JobSnapshot:
+def poll(made: SupervisorState, rows: dict[int, dict[str, Any]], *, now: float = 1.0, heard: float = 1.0) -> JobView:
     replies = {rank: StatusReply(heard, [row]) for rank, row in rows.items()}
-    return build_snapshot(tuple(map(process, range(4))), made, replies, now=now, command="train.py", seconds=61.0)
+    return build_view(tuple(map(process, range(4))), made, replies, now=now, command="train.py", seconds=61.0)
 
 
-def states(snapshot: JobSnapshot) -> list[str]:
+def states(snapshot: JobView) -> list[str]:
     return [pipeline.state for pipeline in snapshot.pipelines]
 
 
@@ -149,18 +147,18 @@ def test_pipeline_state_combines_worker_status_and_supervisor_state() -> None:
 def test_pipeline_loss_and_rejoin_are_counted_from_peer_reports() -> None:
     """A frozen pipeline is never restarted, so only its peers report its loss."""
     frozen = {rank: row(rank, live=[0], lost=[1]) for rank in (0, 1)} | {rank: row(rank) for rank in (2, 3)}
-    assert poll(job_state(), frozen).pipelines[1] == PipelineSnapshot(number=1, state="joining", lost=1, joined=0)
+    assert poll(job_state(), frozen).pipelines[1] == PipelineView(number=1, state="joining", lost=1, joined=0)
     back = {rank: row(rank, lost=[1] * (rank < 2)) for rank in range(4)}
-    assert poll(job_state(), back).pipelines[1] == PipelineSnapshot(number=1, state="training", lost=1, joined=1)
+    assert poll(job_state(), back).pipelines[1] == PipelineView(number=1, state="training", lost=1, joined=1)
 
 
 def test_a_pipeline_that_was_killed_is_lost_and_then_starts_again() -> None:
     killed = job_state(Exited(2, 137, False), Closed(2), Exited(3, 1, False))
     left = {rank: row(rank, live=[0], lost=[1]) for rank in (0, 1)}
     killed, _ = killed.orders(9.0)
-    assert poll(killed, left).pipelines[1] == PipelineSnapshot(number=1, state="lost", lost=1)
+    assert poll(killed, left).pipelines[1] == PipelineView(number=1, state="lost", lost=1)
     killed, _ = killed.after(Closed(3), 9.0).orders(9.0)
-    again = PipelineSnapshot(number=1, state="starting", lost=1, restarts=1)
+    again = PipelineView(number=1, state="starting", lost=1, restarts=1)
     assert poll(killed, left).pipelines[1] == again
     assert poll(killed.after(Published(0, "x", "y"), 9.0), left).pipelines[1] == again
 
@@ -168,14 +166,14 @@ def test_a_pipeline_that_was_killed_is_lost_and_then_starts_again() -> None:
 def test_threads_of_one_process_are_listed_as_workers() -> None:
     made = SupervisorState.of([(0,)], helpers=(), rules=FaultPolicy()).after(Started(0), 1.0)
     replies = {0: StatusReply(1.0, [row(rank) for rank in range(4)])}
-    snapshot = build_snapshot((process(0),), made, replies, now=1.0, command="train.py", seconds=1.0)
+    snapshot = build_view((process(0),), made, replies, now=1.0, command="train.py", seconds=1.0)
     assert [(each.pipeline, each.stage) for each in snapshot.workers] == [(0, 0), (0, 1), (1, 0), (1, 1)]
     assert states(snapshot) == ["training", "training"]
 
 
 def test_snapshot_round_trips_through_json() -> None:
     snapshot = replace(poll(job_state(), {rank: row(rank) for rank in range(4)}), notes=((3.0, "said"),))
-    assert JobSnapshot.from_values(json.loads(json.dumps(snapshot.to_values()))) == snapshot
+    assert JobView.from_values(json.loads(json.dumps(snapshot.to_values()))) == snapshot
 
 
 # --- rendering
@@ -194,17 +192,17 @@ def test_the_table_of_a_small_job() -> None:
     ]
 
 
-def large(pipelines: int, stages: int, *, lost: int) -> JobSnapshot:
+def large(pipelines: int, stages: int, *, lost: int) -> JobView:
     """Return a snapshot in which all pipelines but `lost` train, faster with rising number."""
-    return JobSnapshot(
+    return JobView(
         command="python3 train_resnet.py " + "--and-so-on " * 20,
         seconds=1e6,
         pipelines=tuple(
-            PipelineSnapshot(number=n, state="lost" if n == lost else "training", lost=int(n == lost))
+            PipelineView(number=n, state="lost" if n == lost else "training", lost=int(n == lost))
             for n in range(pipelines)
         ),
         workers=tuple(
-            WorkerSnapshot(
+            WorkerView(
                 pipeline=n, stage=stage, device=f"a-host-with-a-long-name-{n}.example.org:cuda:{stage}",
                 samples_per_s=None if n == lost else 1000.0 + n, own_s=0.1234, busy=0.5, waits=0.25,
                 together=tuple(range(n, n + 9)), loss=12345.678, memory_bytes=123_000_000_000,
@@ -252,7 +250,7 @@ def test_job_text_is_escaped_in_html() -> None:
 
 
 @contextmanager
-def attached_client(folder: Path, snapshot: JobSnapshot) -> Iterator[StatusClient]:
+def attached_client(folder: Path, snapshot: JobView) -> Iterator[StatusClient]:
     """Serve a fixed snapshot as a launcher would, and yield a client that is attached to it."""
     private = folder / "heturun-x"
     private.mkdir(mode=0o700)
@@ -417,7 +415,7 @@ def test_training_worker_reports_its_status(tmp_path: Path) -> None:
     launcher.rows.append(launcher.tell())
     made = SupervisorState.of([(0,)], helpers=(), rules=FaultPolicy()).after(Started(0), 1.0)
     snapshots = [
-        build_snapshot((process(0),), made, {0: StatusReply(1.0, [row])}, now=1.0, command="", seconds=1.0)
+        build_view((process(0),), made, {0: StatusReply(1.0, [row])}, now=1.0, command="", seconds=1.0)
         for row in launcher.rows
     ]
     assert [states(snapshot) for snapshot in snapshots] == [*[["training"]] * (len(snapshots) - 1), ["paused"]]
@@ -469,7 +467,7 @@ def test_top_shows_a_job_that_trains(tmp_path: Path) -> None:
     assert re.search(r"(?m)^1 training +0  localhost:cpu .* ms .* [MG]B$", shown), shown
 
 
-def wait_until_training(folder: Path, job: subprocess.Popen[bytes]) -> JobSnapshot:
+def wait_until_training(folder: Path, job: subprocess.Popen[bytes]) -> JobView:
     """Poll until every worker reports throughput, a peer and a loss; return that snapshot."""
     deadline, snapshot = time.monotonic() + 120, None
     while time.monotonic() < deadline:

@@ -18,7 +18,7 @@ from pipeline.models.hidden_matrices import hidden_matrices
 from pipeline.replicas.flat_params import StageVector
 from pipeline.settings import Settings
 from pipeline.stage.build import make_stage
-from pipeline.train.loop import fit_loop as trainer
+from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.profiling.measure import device_costs
 from pipeline.train.profiling.memory_model import num_moments
@@ -101,9 +101,9 @@ def fit(folder, model, **options):
 def fit_in_threads(folder, monkeypatch, *, partition, pipelines=1, **options):
     """Return the trainers in the order of their ranks."""
     settings = resolve_options(OPTIONS | {"out": folder / "out", "partition": partition} | options, []).settings
-    task, trainers, run = task_for_threads(Net(), DATA * pipelines, settings), [], trainer.Trainer.run
+    task, trainers, run = task_for_threads(Net(), DATA * pipelines, settings), [], FitLoop.run
     with monkeypatch.context() as patch:
-        patch.setattr(trainer.Trainer, "run", lambda self: (trainers.append(self), run(self)))
+        patch.setattr(FitLoop, "run", lambda self: (trainers.append(self), run(self)))
         train_in_threads(settings, task, pipelines=pipelines, stages=partition.count(",") + 1)
     return sorted(trainers, key=lambda each: each.world.rank)
 

@@ -12,7 +12,7 @@ import pytest
 
 from pipeline.errors import Fenced
 from pipeline.simulation.events.worker import VirtualWorker
-from pipeline.train.loop.fit_loop import Trainer
+from pipeline.train.loop.fit_loop import FitLoop
 
 SEGMENT = ["begin_segment", "train_segment", "final_sync", "on_sync_point", "next_segment"]
 WHOLE_RUN = ["initial_sync", *SEGMENT, *SEGMENT]
@@ -48,7 +48,7 @@ class RecordingReplicas:
 @pytest.mark.parametrize("fenced_at", range(len(SEGMENT) + 1))
 def test_trainer_and_simulator_make_the_same_calls_wherever_a_pipeline_is_fenced(fenced_at: int) -> None:
     expected = [*WHOLE_RUN[: fenced_at + 1], "rejoin", *SEGMENT, *SEGMENT]
-    for loop in (Trainer.run, VirtualWorker.train):
+    for loop in (FitLoop.run, VirtualWorker.train):
         replicas = RecordingReplicas(fenced_at)
         worker: Any = mock.Mock(
             replicas=replicas,

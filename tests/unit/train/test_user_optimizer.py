@@ -16,7 +16,7 @@ import heturun
 from pipeline.api.options import resolve_options
 from pipeline.errors import UserError
 from pipeline.stage.optim.user import UserOptimizer
-from pipeline.train.loop import fit_loop as trainer
+from pipeline.train.loop.fit_loop import FitLoop
 from tests.conftest import thorough
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
 from tests.helpers.tiny_task import without_plots
@@ -137,8 +137,8 @@ def fit_in_threads(folder, monkeypatch, model, optimizer, scheduler, *, pipeline
     options = {"epochs": UPDATES, "batch_size": 8 // pipelines, "out": folder / "out", "partition": "2,2", **options}
     named = optimizer if isinstance(optimizer, str) else None
     settings = resolve_options({"device": "cpu", "optimizer": named, **options}, []).settings
-    task, trainers, run = task_for_threads(model, DATA, settings, val=DATA), [], trainer.Trainer.run
-    monkeypatch.setattr(trainer.Trainer, "run", lambda self: (trainers.append(self), run(self)))
+    task, trainers, run = task_for_threads(model, DATA, settings, val=DATA), [], FitLoop.run
+    monkeypatch.setattr(FitLoop, "run", lambda self: (trainers.append(self), run(self)))
     user = None if named else UserOptimizer(model, optimizer, scheduler)
     train_in_threads(settings, replace(task, optimizer=user), pipelines=pipelines, stages=2)
     monkeypatch.undo()

@@ -1,4 +1,4 @@
-"""Snapshots of a running job for `heturun top`, built from the supervisor's state and the workers' status replies."""
+"""Views of a running job for `heturun top`, built from the supervisor's state and the workers' status replies."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WorkerReport = Mapping[str, Any]  # one status row, from the provider that the t
 
 
 @dataclass(frozen=True, kw_only=True)
-class WorkerSnapshot:
+class WorkerView:
     """Status of one worker; None marks a value that it has not reported.
 
     Attributes:
@@ -38,7 +38,7 @@ class WorkerSnapshot:
 
 
 @dataclass(frozen=True, kw_only=True)
-class PipelineSnapshot:
+class PipelineView:
     """Status of one pipeline: its state, and how often it was lost, rejoined and restarted."""
 
     number: int
@@ -49,13 +49,13 @@ class PipelineSnapshot:
 
 
 @dataclass(frozen=True, kw_only=True)
-class JobSnapshot:
+class JobView:
     """Status of a job that has run for `seconds`. `notes` holds the latest launcher messages as (age in s, line)."""
 
     command: str
     seconds: float
-    pipelines: tuple[PipelineSnapshot, ...]
-    workers: tuple[WorkerSnapshot, ...]
+    pipelines: tuple[PipelineView, ...]
+    workers: tuple[WorkerView, ...]
     progress: str = ""
     notes: tuple[tuple[float, str], ...] = ()
     relaunches: int = 0
@@ -69,24 +69,24 @@ class JobSnapshot:
         )
 
     def to_values(self) -> dict[str, Any]:
-        """Return the snapshot as JSON values."""
+        """Return the view as JSON values."""
         return asdict(self)
 
     @classmethod
-    def from_values(cls, values: Mapping[str, Any]) -> JobSnapshot:
-        """Rebuild a snapshot from `to_values`, also after a JSON round trip."""
-        workers = (WorkerSnapshot(**{**each, "together": tuple(each["together"])}) for each in values["workers"])
+    def from_values(cls, values: Mapping[str, Any]) -> JobView:
+        """Rebuild a view from `to_values`, also after a JSON round trip."""
+        workers = (WorkerView(**{**each, "together": tuple(each["together"])}) for each in values["workers"])
         return cls(
             **{
                 **values,
-                "pipelines": tuple(PipelineSnapshot(**each) for each in values["pipelines"]),
+                "pipelines": tuple(PipelineView(**each) for each in values["pipelines"]),
                 "workers": tuple(workers),
                 "notes": tuple((float(age_s), str(line)) for age_s, line in values["notes"]),
             }
         )
 
 
-def build_snapshot(
+def build_view(
     processes: Sequence[Process],
     job_state: SupervisorState,
     replies: Mapping[int, StatusReply],
@@ -96,8 +96,8 @@ def build_snapshot(
     seconds: float,
     progress: str = "",
     notes: Sequence[tuple[float, str]] = (),
-) -> JobSnapshot:
-    """Return the job's snapshot at time `now`. `replies` is by rank; `notes` holds (time, line)."""
+) -> JobView:
+    """Return the job's view at time `now`. `replies` is by rank; `notes` holds (time, line)."""
     rows = {rank: [row for row in reply.rows if now - reply.time < SILENT_S] for rank, reply in replies.items()}
     workers = [worker for process in processes for worker in _workers(process, rows.get(process.rank, []))]
     silent = {rank for rank, reply in replies.items() if now - reply.time >= SILENT_S}
@@ -105,7 +105,7 @@ def build_snapshot(
     by_rank = {rank: part for part in job_state.pipelines for rank in part.outcome.ranks}
     states = {process.pipeline: by_rank[process.rank] for process in processes}
     several = {worker.pipeline: job_state.pipelines[0] for worker in workers}  # for --launcher threads
-    return JobSnapshot(
+    return JobView(
         command=command,
         seconds=seconds,
         pipelines=tuple(_pipeline(*item, all_rows, silent) for item in sorted({**several, **states}.items())),
@@ -115,12 +115,12 @@ def build_snapshot(
     )
 
 
-def _workers(process: Process, rows: Sequence[WorkerReport]) -> list[WorkerSnapshot]:
+def _workers(process: Process, rows: Sequence[WorkerReport]) -> list[WorkerView]:
     """Return the workers of a process as it reported them, or as planned if it has not replied."""
     if not rows:
-        return [WorkerSnapshot(pipeline=process.pipeline, stage=process.stage, device=process.device)]
+        return [WorkerView(pipeline=process.pipeline, stage=process.stage, device=process.device)]
     return [
-        WorkerSnapshot(
+        WorkerView(
             pipeline=row["pipeline"],
             stage=row["stage"],
             device=f"{process.host}:{row['device']}",
@@ -133,13 +133,13 @@ def _workers(process: Process, rows: Sequence[WorkerReport]) -> list[WorkerSnaps
     ]
 
 
-def _pipeline(number: int, ranks: PipelineState, rows: Sequence[WorkerReport], silent: set[int]) -> PipelineSnapshot:
+def _pipeline(number: int, ranks: PipelineState, rows: Sequence[WorkerReport], silent: set[int]) -> PipelineView:
     """Summarise a pipeline. Losses are taken from the worker that has seen the most, since a rejoined one saw fewer."""
     own = [row for row in rows if row["pipeline"] == number]
     witness = max(rows, key=lambda row: len(row["lost"]), default=None)
     away = witness is None or number not in witness["live"]
     lost = max(0 if witness is None else list(witness["lost"]).count(number), ranks.incarnation + ranks.lost)
-    return PipelineSnapshot(
+    return PipelineView(
         number=number,
         state=_state(ranks, own, away=away, silent=bool(silent & set(ranks.outcome.ranks))),
         lost=lost,

@@ -187,7 +187,7 @@ def _is_users_file(file: str) -> bool:
     return not file.startswith(sysconfig.get_path("stdlib")) and "-packages" not in file
 
 
-class Snapshot:
+class PythonState:
     """The contents of some of a `Reachable`'s holders. Tensors are kept as objects, not by value."""
 
     def __init__(self, holders: Mapping[str, Any]) -> None:
