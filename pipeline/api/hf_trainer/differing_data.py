@@ -4,6 +4,7 @@
     the ranks would make different numbers of steps           refuse
     the same samples in another order                         all use one rank's batches
     other samples, as after an unseeded split                 the same, with a warning
+    a sampler that may leave samples out                      the same, with a warning
     no sample is known to be on all ranks                     each pipeline uses its own, with a warning
 
 Samples that no other rank has do not prove a division by rank: an unseeded subset of a large corpus looks alike.
@@ -67,6 +68,7 @@ class TrainingData:
             "steps_per_epoch": steps_per_epoch,
             "max_steps": trainer.state.max_steps,
             "share": share,
+            "reads_all": _reads_all(loader),
         }
 
     def describe_samples(self) -> dict[str, Any]:
@@ -104,7 +106,8 @@ def judge(ranks: Sequence[Mapping[str, Any]], *, source: int | None, pipelines: 
         return Verdict(refusal=refusal)
 
     is_shared = source is not None and (have_common_samples or pipelines == 1)
-    if have_same_samples and (is_shared or pipelines == 1):
+    read_all = all(rank["reads_all"] for rank in ranks)  # else a sampler of the user's may divide them by rank
+    if have_same_samples and read_all and (is_shared or pipelines == 1):
         return Verdict(is_shared)
     if have_same_samples:
         finding = "make different batches of their training samples"
@@ -141,6 +144,16 @@ def _unequal_steps(ranks: Sequence[Mapping[str, Any]]) -> str | None:
         f"the ranks have different training data: an epoch ends with step {min(first_epochs)} on one and with step "
         f"{max(first_epochs)} on another, but all must make the same steps; {SEED_REMEDY}"
     )
+
+
+def _reads_all(loader: Any) -> bool:
+    """Whether an epoch is known to have as many samples as the loader's data set."""
+    dataset: Any = getattr(loader, "dataset", None)
+    if isinstance(dataset, IterableDataset):
+        return True
+    batch_sampler = getattr(loader, "batch_sampler", None)
+    sampler: Any = getattr(batch_sampler, "sampler", None)
+    return bool(has_length(sampler) and has_length(dataset) and len(sampler) >= len(dataset))
 
 
 def _samples_of(dataset: Any) -> Iterator[Any]:

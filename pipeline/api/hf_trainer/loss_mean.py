@@ -32,6 +32,7 @@ from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.counting import Count, LabelCount, checked_count, choose_count
 from pipeline.models.global_rng import kept_generators, seeded
+from pipeline.models.labels import IGNORE_INDEX
 from pipeline.models.probe import Probe
 from pipeline.models.replay.batch import loss_and_metrics
 from pipeline.models.replay.run import run_trial
@@ -332,7 +333,9 @@ class MeanTest:
         labels = inputs[self.labels.key].cpu()
         if self.labels.shifted:
             labels = labels[..., 1:]
-        return float(self._watch.class_weights[labels[labels >= 0].long()].sum())
+        classes = labels[labels >= 0].long()
+        counted = classes[classes != self._watch.ignored_class]
+        return float(self._watch.class_weights[counted].sum())
 
 
 class _Watch(TorchFunctionMode):
@@ -341,13 +344,15 @@ class _Watch(TorchFunctionMode):
     Attributes:
         tolerance: what the coarsest arithmetic so far calls for.
         class_weights: those of a cross-entropy.
-        divides_by_class_weights: whether that is a mean, which divides by their sum over the labels.
+        ignored_class: its `ignore_index`.
+        divides_by_class_weights: whether it is a mean, which divides by their sum over the labels.
         padding: a label that must not be used as an index; on a GPU, that would end the process.
         in_float32: whether to convert the 16-bit weights of further models, such as a teacher, as they are used.
     """
 
     tolerance = FLOAT32_TOLERANCE
     class_weights: Tensor | None = None
+    ignored_class = IGNORE_INDEX
     divides_by_class_weights = False
     padding: int | None = None
     in_float32 = False
@@ -359,6 +364,7 @@ class _Watch(TorchFunctionMode):
         is_cross_entropy = func in (F.cross_entropy, F.nll_loss)
         if is_cross_entropy and kwargs.get("weight") is not None:
             self.class_weights = kwargs["weight"].detach().cpu().clone()
+            self.ignored_class = kwargs.get("ignore_index", IGNORE_INDEX)
             self.divides_by_class_weights = kwargs.get("reduction", "mean") == "mean"
         takes_indices = name in _INDEXING or (is_cross_entropy and kwargs.get("ignore_index") != self.padding)
         if takes_indices and self.padding is not None:

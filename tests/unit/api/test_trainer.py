@@ -256,6 +256,33 @@ def test_dpo_is_tested_beside_its_reference_model_in_bfloat16(losses, expected, 
     assert expected in said_of_loss(trainer)
 
 
+@pytest.mark.parametrize("ignored", [0, 255])
+def test_an_ignored_class_has_no_class_weight(ignored):
+    def weighted(trainer, logits, labels):
+        targets = labels.masked_fill(labels < 0, ignored)
+        weights = torch.tensor([3.0, 1.0, 5.0])
+        return torch.nn.functional.cross_entropy(logits.transpose(1, 2), targets, weight=weights, ignore_index=ignored)
+
+    rows = [{"input_ids": ids, "labels": [1, *(token % 3 or ignored for token in ids[1:])]} for ids in sequences(27, 0)]
+    kinds = (with_loss(base, weighted) for base in (heturun.Trainer, transformers.Trainer))
+    assert_close(*(trained(make(kind, rows=rows)) for kind in kinds))
+
+
+def test_a_sampler_that_may_divide_the_data_by_rank_gets_a_warning():
+    from pipeline.api.hf_trainer.differing_data import TrainingData, judge
+
+    def describe(indices):
+        trainer = make(transformers.Trainer)
+        trainer._get_train_sampler = lambda dataset: torch.utils.data.SubsetRandomSampler(indices)
+        trainer.callback_handler.train_dataloader = trainer.get_train_dataloader()
+        data = TrainingData(trainer)
+        return data.describe_loop() | data.describe_samples()
+
+    halves = [describe(range(rank, 27, 2)) for rank in range(2)]
+    assert "only those of rank 0 are trained on" in judge(halves, source=0, pipelines=2).warning
+    assert judge([describe(range(27))] * 2, source=0, pipelines=2).warning is None
+
+
 def test_a_stated_count_weights_the_microbatches():
     def over_positive_labels(trainer, logits, labels):
         return per_label(trainer, logits, labels.masked_fill(labels == 0, -100))
