@@ -91,7 +91,12 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
     if not _identifies(world):
         return
 
-    training = [list(fingerprint(task.train)), *(stored_fingerprint(task.train) or ())]
+    columns = stored_fingerprint(task.train) or []
+    job = _job_identity() if PROBE in os.environ else None
+    if job and "computation" not in job and isinstance(task.model, CutModel):
+        # Release 0.2.0 has stopped the job. The last column counts labels, which it guessed on the meta device.
+        columns = columns[:-1]
+    training = [list(fingerprint(task.train)), *columns]
     data = {"training": [task.train.size, training]}
     for name, split in {"validation": task.val, **task.evaluation.named, "test": task.evaluation.test}.items():
         labels = fingerprint(split)

@@ -266,3 +266,22 @@ def test_the_comparison_leaves_no_trace(tmp_path, monkeypatch):
     )
     assert_close(model(**batch).logits, expected, rtol=0, atol=0)
     assert not any(module._forward_hooks or module._forward_pre_hooks for module in model.modules())
+
+
+def test_a_job_of_0_2_0_continues_although_its_labels_were_counted_otherwise(identity, tmp_path, monkeypatch):
+    monkeypatch.setattr(job_identity, "measure_newcomer", lambda *_, **__: [])
+    job = identity(fit, llama())
+    _, columns = job["data"]["training"]
+    columns[-1][2] += 100  # the checksum of the counts
+
+    def refusal(rows):
+        path = tmp_path / "probe.json"
+        path.write_text(json.dumps({"identity": json.dumps(job), "workers": 0, "gpus": 0}))
+        with pytest.raises(SystemExit):
+            fit(llama(), rows=rows)
+        return json.loads(path.read_text())["problem"]
+
+    assert "the data differ" in refusal(ROWS)
+    del job["computation"]
+    assert refusal(ROWS) is None
+    assert "the data differ" in refusal(ROWS[::-1])
