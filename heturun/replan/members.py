@@ -67,6 +67,7 @@ class Members:
         superseded: a launcher with a higher attempt number has the hosts.
         finished: set it once the final weights are written; the hosts then delete their snapshots.
         paused: set it if the job is only interrupted; the hosts that have joined then wait for a new launcher.
+        awaits_snapshots: set it if the first workers cannot start without absent hosts; `begin_attempt` clears it.
     """
 
     def __init__(
@@ -128,6 +129,7 @@ class Members:
         self.superseded = False
         self.finished = False
         self.paused = False
+        self.awaits_snapshots = False
 
     # --- opening and closing
 
@@ -450,6 +452,7 @@ class Members:
         """Return the next attempt's number. The hosts store it, and kill what is left of earlier attempts."""
         with self._changed:
             self._has_begun = True
+            self.awaits_snapshots = False
             self._update(attempt=self.attempt + 1)
             return self.attempt
 
@@ -615,8 +618,11 @@ class Members:
             node = self._nodes.get(host, member.node) if member.starter else member.node
             member.node = replace(node, host=host, workers=member.node.workers)
             if job is not None and stored is not None and stored.run == job.run and stored.attempt > job.attempt:
-                self.superseded = self._has_begun
-                if not self._has_begun:
+                # A new `heturun join` obeys no other launcher: its number only shows that this one's record is old.
+                is_awaited = self.awaits_snapshots and not member.was_admitted and not member.starter
+                if self._has_begun and not is_awaited:
+                    self.superseded = True
+                else:
                     self._job = replace(job, attempt=_outranking(stored.attempt))
             if not self.superseded:
                 self._members[host] = member

@@ -61,7 +61,7 @@ from pipeline.errors import UserError
 T = TypeVar("T")
 MEASURE_S = 1.0  # between two polls of the workers' speeds
 LISTED = 10  # relaunches in the summary
-SUPERSEDED = "another launcher has taken over this job's hosts"
+SUPERSEDED = "another launcher has taken over this job's hosts; if that one has ended, run this command again"
 
 
 class Pause(NamedTuple):
@@ -258,6 +258,7 @@ class Relauncher:
         is_ready = self._wait_for(_in_background(lambda: self._keeper.prepare(number, has_checkpoint=saved)))
         if is_ready:
             return ""
+        self._members.awaits_snapshots = self._job is None
         return f"{self._those_left()} have no complete snapshot"
 
     @property

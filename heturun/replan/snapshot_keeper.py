@@ -54,6 +54,7 @@ class SnapshotKeeper:
         self._note = note
         self._adopted_at = adopted_at
         self._has_saved = has_saved
+        self._has_prepared = False
         self._resumed_step = 0
         self._resumed: SnapshotId | None = None
         self._completed: set[Copy] = set()  # the parts of it whose hosts have been asked to fetch the frozen weights
@@ -147,6 +148,8 @@ class SnapshotKeeper:
             False, without doing so, if none is left, hosts that are gone may have the missing parts, and the job has
             no checkpoint to resume in its place.
         """
+        if self._adopted_at and not self._has_prepared:  # a host may have brought a higher number since the adoption
+            self._adopted_at = attempt
         inventories = self._inventories()
         verified: set[SnapshotId] = set()
         newest = self._to_resume(inventories)
@@ -162,6 +165,7 @@ class SnapshotKeeper:
         if lost is not None and lost not in plan.complete(inventories):
             instead = "no other is complete" if newest is None else f"using that of step {newest.step}"
             self._note(f"the snapshot of step {lost.step} is incomplete or damaged; {instead}")
+        self._has_prepared = True
         self._resumed = newest
         self._completed = set()
         self._resumed_step = 0 if newest is None else newest.step

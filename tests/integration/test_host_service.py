@@ -13,6 +13,7 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,9 @@ from heturun.launch.console import Console
 from heturun.launch.process_plan import plan_job
 from heturun.launch.supervisor.job import Job, fault_policy
 from heturun.replan.host import requests
-from heturun.replan.host.keys import write_key
+from heturun.replan.host.keys import read_key, write_key
+from heturun.replan.host.state import StateDirectory
+from heturun.replan.host.stored_job import key_digest, read_record, record_beside
 from heturun.replan.members import Members
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.errors import UserError
@@ -229,3 +232,25 @@ def test_a_job_that_starts_afresh_refuses_the_hosts_of_the_old_one_and_keeps_its
         assert "it has step 152 of the unfinished job" in line
         new.finished = True
     assert [path.exists() for path in snapshots] == [True, True]
+
+
+def test_a_waiting_launcher_with_an_old_record_admits_the_host_of_a_later_launcher(site: Site) -> None:
+    with site.members() as first:
+        site.attempt(first)
+        first.mark_saved()
+    key = read_key(site.key_file, remedy="")
+    old_record = read_record(record_beside(site.key_file), key_digest(key))
+    disk = site.root / "disk"
+    state = StateDirectory(key, disk, warn=pytest.fail)
+    state.store(replace(old_record, attempt=50_000))
+    write_snapshot(state.path, 152, attempt=50_000)
+    state.close(finished=False)
+
+    with site.members() as third:
+        assert third.begin_attempt() < 50_000
+        third.awaits_snapshots = True
+        site.join(TMPDIR=str(disk))
+        wait_until(lambda: third.superseded or len(third.alive()) == 2, LIMIT_S)
+        assert not third.superseded
+        assert third.alive()[1].saved_step == 152
+        assert third.begin_attempt() > 50_000

@@ -170,6 +170,18 @@ def test_the_further_snapshot_of_a_late_host_is_kept_and_resumed(tmp_path):
         assert hosts.notes == []
 
 
+def test_a_late_snapshot_of_a_launcher_that_the_record_does_not_know_is_resumed(tmp_path):
+    with closing(Hosts(tmp_path, "ab")) as hosts:
+        keeper = SnapshotKeeper(hosts, hosts.notes.append, adopted_at=100, has_saved=True)
+        assert not keeper.prepare(101)
+        write_snapshot(hosts["a"].directory, 10, attempt=500)
+        assert keeper.prepare(601)
+        write_snapshot(hosts["a"].directory, 20, attempt=601)
+        write_snapshot(hosts["b"].directory, 90, attempt=500)
+        keeper.tend()
+        assert keeper.brought_late().step == 90
+
+
 def test_jobs_are_listed_with_their_disk_use_and_deleted_by_name_or_key(tmp_path, capsys):
     path = stopped(JOB, 152, size=2_500_000)
     other_path = stopped(OTHER_JOB, 3)
