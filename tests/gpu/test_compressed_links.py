@@ -24,7 +24,7 @@ def exact(tmp_path_factory):
     return simulated_gpu.train(tmp_path_factory.mktemp("cpu"), "2x1", *FLAGS, devices="cpu").check()
 
 
-@thorough
+@thorough(except_cases=["int8-nccl"])
 @pytest.mark.parametrize(
     ("compression", "backend"),
     [("int8", "nccl"), ("bf16", "nccl"), ("int8", "gloo")],

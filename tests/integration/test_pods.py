@@ -23,13 +23,15 @@ READY = "open(f'ready{rank}', 'w').close()\n"
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[StartPod]:
     """A function that starts one of the pods of a job whose workers run `code`: Python source, or a command."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
+    with socket.create_server(("127.0.0.1", 0)) as free, socket.create_server(("127.0.0.1", 0)) as for_store:
+        store_port = str(for_store.getsockname()[1])
         leader = f"127.0.0.1:{free.getsockname()[1]}"
     started: list[subprocess.Popen[str]] = []
 
     def start_pod(index: int, code: str | list[str], *options: str, ranks: str = "0 1") -> subprocess.Popen[str]:
         command = [sys.executable, "-m", "heturun.launch.pod", "--leader", leader, *options, "--ranks", *ranks.split()]
-        env = clean_environment(JOB_COMPLETION_INDEX=str(index), HETURUN_KEY="ab" * 32)
+        env = clean_environment(JOB_COMPLETION_INDEX=str(index), HETURUN_KEY="ab" * 32, MASTER_PORT=store_port)
+        env["HETURUN_ADDRESS"] = "127.0.0.1"  # else rank 0 of several pods does not listen on the loopback
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         worker = program(code) if isinstance(code, str) else code
         started.append(subprocess.Popen([*command, "--", *worker], env=env, cwd=tmp_path, text=True, **pipes))

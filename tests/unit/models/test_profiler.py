@@ -296,7 +296,7 @@ def test_sync_memory_grows_with_the_number_of_neighbours(tmp_path: Path, sync: s
 def test_compiled_run_over_the_memory_estimate_only_warns(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pipeline.train.run.Trainer", lambda *given: sys.exit("it begins"))  # compiling takes long
+    monkeypatch.setattr("pipeline.train.run.FitLoop", lambda *given: sys.exit("it begins"))  # compiling takes long
     with pytest.raises(SystemExit, match="it begins"):
         run_with_memory(tmp_path, monkeypatch, 2_000_000, compile=True)
     assert "this may not fit" in capsys.readouterr().out
