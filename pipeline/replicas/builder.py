@@ -110,7 +110,7 @@ class ReplicaOptions:
         asks_early: whether a group may be requested before a short backward pass.
         checks_finite: whether a replica that has diverged is kept from the others.
         scales_loss: whether gradients overflow by design.
-        is_relaunch: whether the job continues an earlier attempt, whose state every replica has loaded.
+        replans: whether the job runs under --replan, where replicas often start with the same state or base model.
         norm: whether the gradients' norm rescales them.
         uneven: whether batches of equal size may have different loss normalisers.
     """
@@ -125,7 +125,7 @@ class ReplicaOptions:
     norm: bool
     uneven: bool = True
     scales_loss: bool = False
-    is_relaunch: bool = False
+    replans: bool = False
     consensus_every: int = 0
     first_logs: bool = False  # whether a pipeline's first worker has the loss, as in the V placement
 
@@ -192,7 +192,8 @@ class ReplicaBuilder:
             per_replica_momentum=mixes and self.stage.has_momentum,
             follows_team_leader=group.pipeline % options.team > 0,
             interruptible=options.interruptible,
-            compares_state=options.is_relaunch or self.sections[0].sync.timing == "delayed",
+            compares_state=options.replans or self.sections[0].sync.timing == "delayed",
+            compares_frozen=options.replans,
             take_groups=lambda: [each.take_group() for each in in_lockstep],
             now=self.runtime.now,
             pause=self.runtime.pause,

@@ -81,6 +81,7 @@ class ElasticReplicas:
         follows_team_leader: whether it rejoins as a copy of its team's first pipeline, which waits for it.
         interruptible: whether segments may end early, for unscheduled checkpoints.
         compares_state: whether replicas that start with the same state find that out, and copy nothing.
+        compares_frozen: whether replicas that start with the same frozen weights copy only the rest.
         take_groups: returns, once, each section's group whose buffers are to be equal after the last update, if any.
         now, pause: the clock and its sleep; the simulators replace them.
 
@@ -108,6 +109,7 @@ class ElasticReplicas:
         follows_team_leader: bool = False,
         interruptible: bool = False,
         compares_state: bool = False,
+        compares_frozen: bool = False,
         take_groups: Callable[[], Sequence[Group | None]] = tuple,
         now: Callable[[], float] = perf_counter,
         pause: Callable[[float], object] = sleep,
@@ -123,6 +125,8 @@ class ElasticReplicas:
         self._timeout_s, self._now, self._pause = timeout_s, now, pause
         self._interruptible, self._take_groups = interruptible, take_groups
         self._compares_state = compares_state
+        self._compares_frozen = compares_frozen
+        self._common_frozen: dict[str, Tensor] = {}  # during the first copy: what no replica needs to be sent
         self._begins_after_copy = self.sync.timing == "delayed"  # so that no initial outer state crosses the link
         self._state: ReplicaState
         self._states: list[ReplicaState]  # of each section
@@ -155,6 +159,8 @@ class ElasticReplicas:
         elastic_group.declare_sections()  # the others' endpoints are known now
         backoff, copied = self._backoff(), False
         is_alike = self._compares_state and self._is_state_alike()
+        if self._compares_frozen and not is_alike:
+            self._find_common_frozen()
         while not copied:
             failure = None if is_alike else self._copy_first_replica()
             for endpoint in elastic_group.endpoints:
@@ -162,6 +168,7 @@ class ElasticReplicas:
             copied = elastic_group.gather("copied", failure is None, scope="all", fold="all")
             if failure is not None:
                 self._pause(backoff.pause_s(failure, self._now()))
+        self._common_frozen = {}
         restored = state.load_replica_checkpoint()
         if not elastic_group.gather("recalled", restored, scope="all", fold="all"):
             for section in self._sections:  # some replicas have no checkpoint of their own, so all reset the counters
@@ -179,13 +186,27 @@ class ElasticReplicas:
 
     def _is_state_alike(self) -> bool:
         """Return whether all replicas of every section have the same state; the answer is the same on all workers."""
-        own = {}
-        for section, state in zip(self._sections, self._states, strict=True):
+        digests = []
+        for state in self._states:
             tensors, values = state.state_dict()
             text = torch.tensor(list(json.dumps(values, sort_keys=True).encode()), dtype=torch.uint8, device="cpu")
-            own[f"{self._group.context_of(section.endpoint).stage} {digest({**tensors, '': text})}"] = 1.0
-        found = self._group.gather("states", own, scope="all", fold="sum")
-        return len(found) == len({each.split()[0] for each in found})
+            digests.append(digest({**tensors, "": text}))
+        return self._are_alike("states", digests)
+
+    def _find_common_frozen(self) -> None:
+        """Leave the frozen weights out of the first copy, if all replicas have the same."""
+        by_section = [state.frozen() for state in self._states]
+        if self._are_alike("frozen", [digest(tensors) for tensors in by_section]):
+            self._common_frozen = {name: tensor for tensors in by_section for name, tensor in tensors.items()}
+        self._group.gather("compared", None, scope="all", fold="nothing")  # nobody pulls before its source knows
+
+    def _are_alike(self, gather_name: str, digests: Sequence[str]) -> bool:
+        """Return whether all replicas give the same digest for each of their sections."""
+        votes = {}
+        for section, section_digest in zip(self._sections, digests, strict=True):
+            votes[f"{self._group.context_of(section.endpoint).stage} {section_digest}"] = 1.0
+        all_votes = self._group.gather(gather_name, votes, scope="all", fold="sum")
+        return len(all_votes) == len({vote.split()[0] for vote in all_votes})
 
     def _copy_first_replica(self) -> str | None:
         """Copy the state of the first live pipeline, unless that is this one; return why that failed, or None."""
@@ -221,6 +242,7 @@ class ElasticReplicas:
 
         The copy is repeated if the job has passed a sync point since it was made.
         """
+        self._common_frozen = {}
         self.segment = copied = -1  # a replica that copies this one now has to retry
         if not self._follows_team_leader:
             copied = self._copy_live_replica()
@@ -276,7 +298,12 @@ class ElasticReplicas:
         paused_s = self._now() - started
         self._group.event_log.note_state("gave", _without_sync_state(tensors), paused_s=paused_s, segment=self.segment)
         own = {"sync": dict(self._sections[position].sync.values())} if self._group.sections else {}
-        return tensors, {"states": values, "segment": self.segment, **own}
+        description = {"states": values, "segment": self.segment, **own}
+        common_frozen = self._common_frozen
+        if common_frozen:
+            tensors = {name: tensor for name, tensor in tensors.items() if name not in common_frozen}
+            description["without_frozen"] = True
+        return tensors, description
 
     def _pull_state(self, source: int, address: str) -> int | str:
         """Pull and load a replica's sections; return the earliest segment that they were in, or why that failed."""
@@ -294,6 +321,10 @@ class ElasticReplicas:
         # What several sections have, such as a tied weight, is taken from the first.
         tensors = {name: tensor for given, _ in reversed(pulled) for name, tensor in given.items()}
         states = {name: state for _, values in reversed(pulled) for name, state in values["states"].items()}
+        if any(values.get("without_frozen") for _, values in pulled):
+            if not self._common_frozen:  # this replica had no part in the comparison
+                return f"pipeline {source} is still starting"
+            tensors = self._common_frozen | tensors
         local = self._state.load_state_dict(tensors, states)
         for section, (_, values) in zip(self._sections, pulled, strict=True):
             if "sync" in values:

@@ -40,6 +40,9 @@ class ReplicaState(Protocol):
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Return a consistent copy of the whole state, as tensors and JSON values; safe to call from any thread."""
 
+    def frozen(self) -> dict[str, Tensor]:
+        """Return those tensors of `state_dict` that training does not change, without copying them."""
+
     def load_state_dict(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
         """Load another replica's `state_dict` bit for bit, and return this replica's tensors afterwards."""
 

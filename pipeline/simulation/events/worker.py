@@ -154,6 +154,9 @@ class VirtualState:
         self._sections, self._syncs = sections, syncs
         self._numbers = next(iter(sections.values()))  # vectors are only read and written one section at a time
 
+    def frozen(self) -> dict[str, Tensor]:
+        return {}
+
     def of_section(self, number: int) -> VirtualState:
         return VirtualState({number: self._sections[number]}, self._syncs)
 

@@ -174,7 +174,6 @@ def _make_builder(
     parts = []
     for section, endpoint in zip(local_sections, group.endpoints, strict=True):
         parts.append(_section_parts(plan, stage, group, section, endpoint))
-    attempt = current_attempt(os.environ)
     return ReplicaBuilder(
         sections=parts,
         stage=_stage_parts(plan, stage, parts[0].vector, guard),
@@ -199,7 +198,7 @@ def _make_builder(
             norm=plan.spec.norm,
             uneven=uneven,
             scales_loss=settings.amp == "fp16",
-            is_relaunch=attempt is not None and attempt.is_relaunch,
+            replans=current_attempt(os.environ) is not None,
             consensus_every=settings.consensus_every,
             first_logs=plan.spec.last_worker == 0,
         ),

@@ -30,6 +30,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from pipeline.checkpointing import base_weights
+from pipeline.checkpointing.frozen_weights import frozen_names
 from pipeline.core.log import get_logger
 from pipeline.models.origins import BASE, Origin
 from pipeline.models.quantised import put_scales, scale_names
@@ -552,6 +553,10 @@ class StageReplicaState:
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         with self._guard:
             return self._stage.snapshot(self._tensors()), self._states.values()
+
+    def frozen(self) -> dict[str, Tensor]:
+        tensors = self._tensors()
+        return {name: tensors[name] for name in frozen_names(self._stage, tensors, finite=())}
 
     def load_state_dict(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
         with self._guard:
