@@ -32,6 +32,7 @@ CHOSEN = {  # name -> a seed, and the features that it was chosen for
         8701,
         {"api": "loop", "layout": "1+2", "microbatches": "counts", "ignored_labels": "rows"},
     ),
+    "trainer-split-qlora": (194, {"api": "trainer", "tune": "qlora", "resumed_layout": "3x1"}),
     "trainer-sigterm-and-resume": (
         5370,
         {

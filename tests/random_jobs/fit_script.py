@@ -131,9 +131,12 @@ def _build_model(job):
         with torch.device("meta"):
             model = models.new_model(job)
         if job.tune == "qlora":
-            model = heturun.quantize(model, models.four_bits())
+            model = heturun.quantize(model, models.four_bits(job))
     if job.gradient_checkpointing:
         model.gradient_checkpointing_enable({"use_reentrant": job.gradient_checkpointing == "reentrant"})
+        if job.tune == "qlora":
+            # As prepare_model_for_kbit_training does. Re-entrant checkpoints of frozen inputs give no gradients.
+            model.enable_input_require_grads()
     return models.tuned(job, model)
 
 

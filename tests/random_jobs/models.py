@@ -147,13 +147,15 @@ def load_model(job, path, **options):
     return model
 
 
-def four_bits():
-    return transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
+def four_bits(job):
+    # peft trains the head of a text classifier, and fails if transformers has quantised it.
+    skipped = ["classifier"] if job.model in ("bert", "tagger") else None
+    return transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", llm_int8_skip_modules=skipped)
 
 
 def pretrained_model(job):
     if job.tune == "qlora":
-        return load_model(job, BASE, quantization_config=four_bits())
+        return load_model(job, BASE, quantization_config=four_bits(job))
     return load_model(job, BASE)
 
 

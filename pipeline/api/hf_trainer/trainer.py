@@ -103,6 +103,7 @@ class Trainer(transformers.Trainer):
         self._rest_of_step: ExitStack | None = None  # ends when the outermost `training_step` returns
         self._evaluation_loops = 0  # that have run
         self._will_share_metrics = False
+        self._four_bit_model_size: int | None = None  # its parameters without the embeddings
         self.current_gradient_accumulation_steps = 1
         with replaced(args, enable_jit_checkpoint=False):  # SIGTERM saves in any case
             super().__init__(model, args, *more, **named)
@@ -162,6 +163,9 @@ class Trainer(transformers.Trainer):
             self.create_optimizer()
             loss = TrainerLoss(self, self._inherited)
             self._job = TrainerJob(self.model, _unwrapped(self.optimizer), loss, self._world, self.args)
+            self._four_bit_model_size = None
+            if getattr(self.model, "is_loaded_in_4bit", False) and hasattr(self.model, "num_parameters"):
+                self._four_bit_model_size = self.model.num_parameters(exclude_embeddings=True)
             self._follow_main()
         elif _unwrapped(self.optimizer) is not self._running.optimizer:
             raise UserError("the trainer's optimiser was replaced after its first step or evaluation; set it before")
@@ -210,6 +214,14 @@ class Trainer(transformers.Trainer):
     @override
     def _move_model_to_device(self, model: nn.Module, device: torch.device) -> None:
         """Do nothing: each stage moves its own layers."""
+
+    @override
+    def floating_point_ops(self, inputs: dict[str, Any]) -> int:
+        """Count the operations of the whole model. transformers would count other stages' 4-bit weights by half."""
+        if self._four_bit_model_size is None:
+            return super().floating_point_ops(inputs)
+        with replaced(self.model, num_parameters=lambda **_: self._four_bit_model_size):
+            return super().floating_point_ops(inputs)
 
     @override
     def end(self) -> None:
