@@ -46,8 +46,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(autouse=True, scope="session")
 def state_outside_the_home_directory(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Keep the state of jobs with --replan among the tests' temporary files."""
+    """Keep the state of jobs with --replan, and mapped weights, among the tests' temporary files."""
     os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
+    os.environ["HETURUN_MAPPED_DIR"] = str(tmp_path_factory.mktemp("mapped"))
 
 
 @pytest.fixture(autouse=True)
