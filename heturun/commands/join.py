@@ -18,8 +18,8 @@ from heturun.commands.parser import subcommand_parser
 from heturun.commands.run import working_directory
 from heturun.launch.cluster_config import this_machine
 from heturun.launch.hosts import num_gpus
-from heturun.launch.process_plan import common_environment, value_of
-from heturun.launch.script_options import with_variable_flags, without_layout_flags
+from heturun.launch.process_plan import common_environment
+from heturun.launch.script_options import ScriptOptions, without_layout_flags
 from heturun.replan.host.assignment import HostConfig
 from heturun.replan.host.keys import read_key
 from heturun.replan.host.service import WAIT_S, HostService, ServiceOptions
@@ -111,7 +111,7 @@ def _config(options: Namespace, given: Sequence[str]) -> HostConfig:
     env = common_environment(os.environ, cluster=cluster, given=own, timeout_s=None, own_bin=own_bin)
     if shutil.which(command[0], path=env["PATH"]) is None:
         raise UserError(f"cannot start {command[0]!r}: no such program; give it as you would to the launcher")
-    gpus = 0 if value_of(with_variable_flags(command, env), "--device") == "cpu" else num_gpus(os.environ)
+    gpus = 0 if ScriptOptions.parse(command, env).device == "cpu" else num_gpus(os.environ)
     workers = options.workers or gpus or 1
     if gpus and workers > gpus:
         raise UserError(f"-w {workers}: this host has {gpus} GPU(s); give -w {gpus}, or --device cpu in the command")

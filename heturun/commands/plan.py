@@ -15,7 +15,7 @@ from pipeline.core.registry import RegistryEntry, load
 from pipeline.core.startup import pause_gc
 from pipeline.core.training_script import read_api_call
 from pipeline.errors import UserError
-from pipeline.sync.registry import ALLREDUCE, STORE_OPTIONS
+from pipeline.sync.registry import ALLREDUCE
 
 if TYPE_CHECKING:
     from heturun.launch.cluster_config import Cluster
@@ -73,12 +73,13 @@ def planned_command(
 
     `keeps_sync`: do not search for a synchroniser, since the commands of hosts that join would lack it.
     """
-    from heturun.launch.process_plan import synchroniser_of, value_of
-    from heturun.launch.script_options import script_flags, without_layout_flags
+    from heturun.launch.script_options import ScriptOptions, script_flags, without_layout_flags
 
     script = require_training_script(command, to="plan")
-    at, flags = script.position, script_flags(script, command)
-    if keeps_sync and synchroniser_of(flags) == ALLREDUCE and not any(value_of(flags, each) for each in STORE_OPTIONS):
+    at = script.position
+    flags = script_flags(script, command)
+    given = ScriptOptions.parse(flags, {})
+    if keeps_sync and given.synchroniser == ALLREDUCE and not given.kvstore:
         flags += ["--sync", ALLREDUCE]
     pause_gc()  # while torch is imported; parsing the script's arguments resumes it
     report, arguments = load(PLANNER)(

@@ -33,9 +33,9 @@ def main(argv: Sequence[str]) -> int:
     command = argv[end + 1 :]
     if not command:
         raise UserError("nothing to measure; put the command after --, as in -- python3 train_resnet.py")
-    from heturun.launch.script_options import with_added_flags, with_variable_flags
+    from heturun.launch.script_options import with_added_flags
 
-    workers = _default_workers(launcher, with_variable_flags(command, os.environ))
+    workers = _default_workers(launcher, command)
     return run.main(with_added_flags([*launcher, *workers], command, ["--measure", str(options.out)]))
 
 
@@ -44,7 +44,9 @@ def _default_workers(launcher: Sequence[str], command: Sequence[str]) -> list[st
     given, _ = run.parser().parse_known_args([*launcher, "--"])
     if given.config is not None or given.workers is not None:
         return []
-    from heturun.launch.process_plan import layout_of, value_of
+    from heturun.launch.process_plan import layout_of
+    from heturun.launch.script_options import ScriptOptions
 
-    layout = layout_of(command, directory=Path()) if value_of(command, "--placement") else None
+    options = ScriptOptions.parse(command, os.environ)
+    layout = layout_of(command, options, directory=Path()) if options.placement else None
     return ["-w", str(len(layout.workers()) if layout else 1)]

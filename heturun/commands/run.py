@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from heturun.launch.allocation import Allocation
     from heturun.launch.cluster_config import Cluster
     from heturun.launch.process_plan import ProcessPlan
+    from heturun.launch.script_options import ScriptOptions
     from pipeline.placement import Placement
 
 REPLAN_OPTIONS = ("--replan-after", "--wait-for-hosts", "--listen", "--key-file")
@@ -186,10 +187,9 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     options.env = [*options.env, *(f"{name}=1" for name, given in switches.items() if given)]
     command = [word for i, word in enumerate(options.command) if i or word != "--"]
     allocation = _allocation(options)
-    from heturun.launch.process_plan import value_of
-
-    is_auto = value_of(_with_all_flags(options, command), "--placement") == "auto"
-    options.guesses_layout = is_auto and options.replan and not value_of(_with_all_flags(options, command), "--profile")
+    script_options = _script_options(options, command)
+    is_auto = script_options.placement == "auto"
+    options.guesses_layout = is_auto and options.replan and not script_options.profile
     if is_auto and not options.guesses_layout:
         if options.print == "slurm":
             raise UserError(
@@ -203,7 +203,8 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
             )
         from heturun.commands.plan import planned_command
 
-        cluster, threads = _cluster(options, command, allocation), options.launcher == "threads"
+        cluster = _cluster(options, command, allocation)
+        threads = options.launcher == "threads"
         report, command, added = planned_command(cluster, command, threads=threads, keeps_sync=bool(options.listen))
         options.env = [*options.env, *added]
         print(report, flush=True)
@@ -239,34 +240,23 @@ def _with_layout_in_variable(options: argparse.Namespace, command: Sequence[str]
     return kept
 
 
-def _with_all_flags(options: argparse.Namespace, command: Sequence[str], cluster: Cluster | None = None) -> list[str]:
-    """Return the command with the flags that the workers will find in their environment."""
-    from heturun.launch.script_options import with_variable_flags
+def _script_options(options: argparse.Namespace, command: Sequence[str]) -> ScriptOptions:
+    """Return the command's options as far as they are known before the cluster is, whose file may add to them."""
+    from heturun.launch.script_options import ScriptOptions
 
-    of_cluster = {} if cluster is None else cluster.env
-    return with_variable_flags(command, {**os.environ, **of_cluster, **_given_environment(options.env, os.environ)})
+    return ScriptOptions.parse(command, {**os.environ, **_given_environment(options.env, os.environ)})
 
 
-def _plan(options: argparse.Namespace, real_command: list[str], allocation: Allocation | None) -> ProcessPlan:
+def _plan(options: argparse.Namespace, command: list[str], allocation: Allocation | None) -> ProcessPlan:
     from heturun.launch import hosts
     from heturun.launch import process_plan as plan
     from heturun.launch.backends.slurm import with_job_steps
     from heturun.launch.dryrun import with_predicted_devices
     from heturun.launch.encryption import check_encryption
-    from heturun.launch.script_options import with_real_command
+    from heturun.launch.script_options import ScriptOptions
 
-    cluster, directory = _cluster(options, _with_all_flags(options, real_command), allocation), working_directory()
-    command = _with_all_flags(options, real_command, cluster)
-    here = [] if allocation else local_hosts(cluster)  # Slurm knows all GPUs, and heturun may run on a login node
-    layout: Placement | None
-    if options.guesses_layout:
-        layout, notes = _whole_cluster(cluster, one_pipeline=True), list[str]()
-    elif allocation is None:
-        layout, notes = resolve_layout(cluster, command, here=here, directory=Path(directory))
-    else:
-        cluster, layout, notes = plan.layout_in_allocation(allocation, cluster, command, directory=Path(directory))
-    if layout is None and options.replan:
-        layout = _whole_cluster(cluster, one_pipeline=False)
+    cluster = _cluster(options, command, allocation)
+    directory = working_directory()
     env = plan.common_environment(
         os.environ,
         cluster=cluster,
@@ -276,6 +266,22 @@ def _plan(options: argparse.Namespace, real_command: list[str], allocation: Allo
     )
     if os.isatty(1) and (columns := shutil.get_terminal_size((0, 0)).columns):
         env.setdefault(COLUMNS, str(columns))
+    script_options = ScriptOptions.parse(command, env)
+
+    here = [] if allocation else local_hosts(cluster)  # Slurm knows all GPUs, and heturun may run on a login node
+    layout: Placement | None
+    if options.guesses_layout:
+        layout = _whole_cluster(cluster, one_pipeline=True)
+        notes = list[str]()
+    elif allocation is None:
+        layout, notes = resolve_layout(cluster, command, script_options, here=here, directory=Path(directory))
+    else:
+        cluster, layout, notes = plan.layout_in_allocation(
+            allocation, cluster, command, script_options, directory=Path(directory)
+        )
+    if layout is None and options.replan:
+        layout = _whole_cluster(cluster, one_pipeline=False)
+
     process_plan = plan.plan_job(
         cluster,
         layout,
@@ -286,12 +292,11 @@ def _plan(options: argparse.Namespace, real_command: list[str], allocation: Allo
     )
     process_plan = replace(process_plan, notes=(*notes, *process_plan.notes))
     process_plan = with_predicted_devices(process_plan, local_hosts=() if options.print else here)
-    process_plan = with_real_command(process_plan, real_command)
     _check_pipelines(options, len(process_plan.pipelines()))
     if not options.print and options.workers is None:
         launcher = "ssh" if options.replan and options.launcher == "auto" else options.launcher  # it starts no steps
         process_plan = with_job_steps(process_plan, launcher, os.environ, allocation)
-    check_encryption(process_plan, command)
+    check_encryption(process_plan)
     return _as_threads(process_plan) if options.launcher == "threads" else process_plan
 
 
@@ -308,7 +313,7 @@ def _whole_cluster(cluster: Cluster, *, one_pipeline: bool) -> Placement:
 
 
 def resolve_layout(
-    cluster: Cluster, command: Sequence[str], *, here: Sequence[str], directory: Path
+    cluster: Cluster, command: Sequence[str], script_options: ScriptOptions, *, here: Sequence[str], directory: Path
 ) -> tuple[Placement | None, list[str]]:
     """Return the command's layout, with hosts named as in the cluster, and notes for the user.
 
@@ -317,15 +322,15 @@ def resolve_layout(
     from heturun.launch import hosts
     from heturun.launch import process_plan as plan
 
-    layout = plan.layout_of(command, directory=directory)
+    layout = plan.layout_of(command, script_options, directory=directory)
     if layout is None:
         return None, []
     names = partial(plan.on_cluster, local_names=hosts.local_names(), here=here)
     layout = names(layout, cluster)
-    fallback = plan.fallback_layout(command, layout, cluster, gpus=hosts.num_gpus(os.environ))
+    fallback = plan.fallback_layout(script_options, layout, cluster, gpus=hosts.num_gpus(os.environ))
     if fallback is None:
         return layout, []
-    return names(fallback, cluster), [plan.fallback_note(fallback, layout, device=plan.value_of(command, "--device"))]
+    return names(fallback, cluster), [plan.fallback_note(fallback, layout, device=script_options.device)]
 
 
 def local_hosts(cluster: Cluster) -> list[str]:
@@ -389,14 +394,16 @@ def _cluster_variables(options: argparse.Namespace, plan: ProcessPlan) -> dict[s
 
 def _cluster(options: argparse.Namespace, command: Sequence[str], allocation: Allocation | None) -> Cluster:
     from heturun.launch.cluster_config import load_cluster, this_machine
-    from heturun.launch.process_plan import cluster_for, layout_of, value_of
+    from heturun.launch.process_plan import cluster_for, layout_of
 
     if options.config is not None:
         return load_cluster(options.config)
+    script_options = _script_options(options, command)
     if allocation is not None:
-        return allocation.cluster(servers=options.servers or 0, use_gpus=value_of(command, "--device") != "cpu")
+        return allocation.cluster(servers=options.servers or 0, use_gpus=script_options.device != "cpu")
     if options.workers is None:  # --print slurm asks for the hosts that the layout needs
-        return cluster_for(layout_of(command, directory=Path(working_directory())), servers=options.servers or 0)
+        layout = layout_of(command, script_options, directory=Path(working_directory()))
+        return cluster_for(layout, servers=options.servers or 0)
     return this_machine(workers=options.workers, servers=options.servers or 0)
 
 
@@ -455,8 +462,6 @@ def _check_listen(options: argparse.Namespace) -> None:
 
 def _check_replan(options: argparse.Namespace) -> None:
     """Raise `UserError` for what --replan does not support, and for its options without it."""
-    from pipeline.core.training_script import find_training_script
-
     for name, seconds in (("--replan-after", options.replan_after), ("--wait-for-hosts", options.wait_for_hosts)):
         if seconds is not None and not options.replan:
             raise UserError(f"{name} has an effect only with --replan; add that, or leave it out")
@@ -469,11 +474,6 @@ def _check_replan(options: argparse.Namespace) -> None:
         raise UserError(f"--replan starts plain processes, not --launcher {options.launcher}; leave out --launcher")
     if options.print:
         raise UserError(f"--replan cannot be combined with --print {options.print}; use --max-restarts there")
-    if find_training_script(options.command, Path()) is None:
-        raise UserError(
-            f"--replan: {shlex.join(options.command):.80} names no script that heturun can plan for; expected a "
-            "Python file that calls heturun.fit or heturun.Trainer, or a built-in script"
-        )
 
 
 def _check_pipelines(options: argparse.Namespace, pipelines: int) -> None:

@@ -42,16 +42,17 @@ def main(argv: Sequence[str]) -> int:
 
 def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
     from heturun.launch.process_plan import layout_of
-    from heturun.launch.script_options import script_flags, with_variable_flags
+    from heturun.launch.script_options import ScriptOptions, script_flags
     from pipeline.placement import check
 
     cluster, servers = cluster_from_options(options, most_workers=MAX_WORKERS), list[str]()
     script = require_training_script(command, to="simulate")
-    flags, command = script_flags(script, command), with_variable_flags(command, os.environ)
+    flags = script_flags(script, command)
+    script_options = ScriptOptions.parse(command, os.environ)
     if cluster is None:
-        placement = layout_of(command, directory=Path())
+        placement = layout_of(command, script_options, directory=Path())
     else:
-        placement, notes = resolve_layout(cluster, command, here=local_hosts(cluster), directory=Path())
+        placement, notes = resolve_layout(cluster, command, script_options, here=local_hosts(cluster), directory=Path())
         for note in notes:
             print(f"heturun: {note}", file=sys.stderr)
     if placement is None:

@@ -17,8 +17,7 @@ from typing_extensions import override
 
 from heturun.compare.metrics import RunMetrics
 from heturun.compare.variants import Variant, hetero_label, hetero_options
-from heturun.launch.process_plan import value_of
-from heturun.launch.script_options import uses_api, with_added_flags
+from heturun.launch.script_options import flag_values, uses_api, with_added_flags
 from pipeline.errors import UserError
 
 MUST_MATCH = {
@@ -80,7 +79,7 @@ class Comparison:
     @property
     def as_threads(self) -> bool:
         """Whether all workers of a trial are threads of one process."""
-        return value_of(self.launcher, "--launcher") == "threads"
+        return flag_values(self.launcher).get("--launcher") == "threads"
 
     def argv(self, trial: Trial, directory: str) -> list[str]:
         """Return the arguments of the `heturun` command that runs `trial` and writes its output to `directory`."""

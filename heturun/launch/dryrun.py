@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from heturun.agent.main import explain_spawn_error
 from heturun.launch.hosts import is_local_without_dns
-from heturun.launch.process_plan import Process, ProcessPlan, shown, value_of
+from heturun.launch.process_plan import Process, ProcessPlan, shown
 from pipeline.cluster import nvidia
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import ADDED_ARGS, arguments_in
@@ -76,7 +76,7 @@ def with_predicted_devices(plan: ProcessPlan, *, local_hosts: Collection[str]) -
     GPUs are counted on `local_hosts`, and taken from the cluster file for the others. Where their number is unknown,
     `cuda` is assumed to find one per worker, and `auto` is shown as "auto".
     """
-    option = value_of(plan.command, "--device")
+    option = plan.options.device
     if plan.placement is None or not (option == "cpu" or (option in ("cuda", "auto") and plan.placement.is_shape)):
         return plan
     gpus_on = {

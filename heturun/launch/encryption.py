@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from heturun.launch import hosts
 from heturun.launch.backends.slurm import allocated_node
 from heturun.launch.process_plan import ProcessPlan
@@ -12,9 +10,9 @@ from pipeline.core.extra_arguments import REQUIRE_ENCRYPTION, is_switched_on
 from pipeline.errors import UserError
 
 
-def check_encryption(plan: ProcessPlan, command: Sequence[str]) -> None:
-    """Raise `UserError` if the launcher or `command` requires encryption, and tensors or the key would go without."""
-    if "--require-encryption" not in command and not is_switched_on(plan.env, REQUIRE_ENCRYPTION):
+def check_encryption(plan: ProcessPlan) -> None:
+    """Raise `UserError` if the launcher or the command requires encryption, and tensors or the key would go without."""
+    if not plan.options.requires_encryption and not is_switched_on(plan.env, REQUIRE_ENCRYPTION):
         return
     is_elastic = plan.training_script is not None and plan.default_min_replicas is not None
     for world in () if is_elastic and plan.placement is None else plan.worlds():  # only workers know those pipelines

@@ -15,7 +15,6 @@ import shlex
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import zip_longest
 from pathlib import Path
 
 from typing_extensions import override
@@ -23,13 +22,14 @@ from typing_extensions import override
 from heturun.launch.allocation import Allocation, fits_exactly, on_allocation, with_room_for
 from heturun.launch.cluster_config import LOCAL, Cluster, Node
 from heturun.launch.roles import Helper, helpers_of
+from heturun.launch.script_options import ScriptOptions
 from pipeline.cluster.channel import LOST_S, OUTAGE_S
 from pipeline.cluster.tunnel import tunnel_variables
-from pipeline.core.extra_arguments import USER_ARGS, arguments_in
-from pipeline.core.options.flags import option
+from pipeline.core import attempt
+from pipeline.core.config.base import FIT
+from pipeline.core.extra_arguments import STARTED_FOR
 from pipeline.core.server_ring import check_server_replicas
 from pipeline.core.training_script import TrainingScript, find_training_script
-from pipeline.errors import UserError
 from pipeline.placement import (
     DEFAULT_FILE,
     Device,
@@ -41,8 +41,7 @@ from pipeline.placement import (
     load_placement,
     rgpu,
 )
-from pipeline.sync.registry import SERVED, STORE_OPTIONS, SWITCHES, chosen
-from pipeline.sync.registry import is_elastic as survives
+from pipeline.sync.registry import SERVED, is_elastic
 
 MIRRORED = ("PATH", "PYTHONPATH", "VIRTUAL_ENV", "CONDA_PREFIX")  # copied exactly; unset if unset here
 FORWARDED = re.compile(
@@ -92,6 +91,7 @@ class ProcessPlan:
     processes: tuple[Process, ...]
     helpers: tuple[Helper, ...]  # all helpers that the job may start
     command: tuple[str, ...]
+    options: ScriptOptions  # of the command and of `env`
     directory: str
     env: Mapping[str, str | None]  # for every process; None unsets a variable
     notes: tuple[str, ...]
@@ -139,11 +139,10 @@ class ProcessPlan:
     @property
     def complete_command(self) -> tuple[str, ...]:
         """The command with an explicit --placement, for processes that heturun does not start itself."""
-        flags = [*arguments_in(self.env, USER_ARGS), *self.command]
-        if self.placement is None or self.training_script is None or value_of(flags, "--placement") is not None:
+        if self.placement is None or self.training_script is None or self.options.placement is not None:
             return self.command
         gpu_shape = self.placement.is_shape and self.placement.rows[0][0].kind == "gpu"  # a bare shape means CPUs
-        device = ("--device", "cuda") if gpu_shape and value_of(flags, "--device") is None else ()
+        device = ("--device", "cuda") if gpu_shape and self.options.device is None else ()
         return (*self.command, "--placement", self.placement.name, *device)
 
     def worlds(self) -> tuple[tuple[Process, ...], ...]:
@@ -171,35 +170,55 @@ def plan_job(
     Raises:
         UserError: the layout does not fit the cluster, or there are fewer servers than --server-replicas.
     """
-    synchroniser = synchroniser_of(command)
-    served = synchroniser in SERVED
-    copies = _number(command, "--server-replicas") if served else 1
+    options = ScriptOptions.parse(command, env)
+    served = options.synchroniser in SERVED
+    copies = options.server_replicas if served else 1
     check_server_replicas(copies, max(1, cluster.servers))
     notes = [_servers_note(cluster, served=served)] if cluster.servers or served else []
     if placement is None:
         processes = _without_layout(cluster)
     else:
         limits = cluster.limits
-        if value_of(command, "--device") == "cpu":  # the layout's GPUs need not exist
+        if options.device == "cpu":  # the layout's GPUs need not exist
             limits = {host: each._replace(gpus=None) for host, each in limits.items()}
         check(placement, limits)
         processes = _with_layout(cluster, placement)
         notes += _idle_note(cluster, placement, processes)
     several = processes[-1].pipeline > 0 or served
-    elastic = several and survives(synchroniser, script=_script(command, Path(directory)))
+    elastic = several and is_elastic(options.synchroniser, script=_script(command, Path(directory)))
     helpers = helpers_of(cluster, launching_host, workers=len(processes), served=served)
     servers = {helper.name: helper.host for helper in helpers if helper.role.keeps_weights}
+    env = dict(env)
+    if servers:
+        env["HETURUN_SERVERS"] = json.dumps(servers)
+    script = find_training_script(command, Path(directory))
+    if script is None or FIT in script.tasks or env.get(attempt.VARIABLE):  # --replan needs the chief
+        env[STARTED_FOR] = _assumptions(options, cluster)
     return ProcessPlan(
         cluster=cluster,
         placement=placement,
         processes=processes,
         helpers=helpers,
         command=tuple(command),
+        options=options,
         directory=directory,
-        env={**env, "HETURUN_SERVERS": json.dumps(servers)} if servers else env,
+        env=env,
         notes=tuple(notes),
-        default_min_replicas=_number(command, "--min-replicas") if elastic else None,
+        default_min_replicas=options.min_replicas if elastic else None,
         server_copies=copies,
+    )
+
+
+def _assumptions(options: ScriptOptions, cluster: Cluster) -> str:
+    """Return what the plan has assumed, as JSON, so that `fit` can check its keyword arguments against it."""
+    return json.dumps(
+        {
+            "placement": options.placement,
+            "sync": options.synchroniser,
+            "chief": cluster.chief.host,
+            "server_replicas": options.server_replicas,
+            "min_replicas": options.min_replicas,
+        }
     )
 
 
@@ -211,7 +230,7 @@ def as_threads(plan: ProcessPlan) -> ProcessPlan:
     return replace(plan, processes=(replace(first, env=env),), notes=(*plan.notes, note), default_min_replicas=None)
 
 
-def layout_of(command: Sequence[str], *, directory: Path) -> Placement | None:
+def layout_of(command: Sequence[str], options: ScriptOptions, *, directory: Path) -> Placement | None:
     """Return a command's layout: its `--placement`, else the device_list.py next to its script, else None.
 
     Raises:
@@ -219,47 +238,44 @@ def layout_of(command: Sequence[str], *, directory: Path) -> Placement | None:
     """
     script = _script(command, directory)
     beside = script.parent if script is not None else directory
-    if command and command[-1] == "--placement":
-        raise UserError("--placement at the end of the command: give the name of a layout after it")
-    spec = value_of(command, "--placement")
-    if spec is None and (script is None or not (beside / DEFAULT_FILE).is_file()):
+    if options.placement is None and (script is None or not (beside / DEFAULT_FILE).is_file()):
         return None
-    return load_placement(spec, directory=beside)
+    return load_placement(options.placement, directory=beside)
 
 
-def fallback_layout(command: Sequence[str], layout: Placement, cluster: Cluster, *, gpus: int) -> Placement | None:
+def fallback_layout(options: ScriptOptions, layout: Placement, cluster: Cluster, *, gpus: int) -> Placement | None:
     """Return a layout for this machine if the shipped `my_device`, which names other hosts, was left as the default.
 
     Returns None if the user chose the layout or it may fit the cluster. `gpus` is this machine's GPU count.
     """
-    (node, *others), chosen = cluster.nodes, value_of(command, "--placement") is not None
-    if chosen or others or layout.rows != _shipped_default_rows() or node.host in layout.hosts:
+    node, *others = cluster.nodes
+    if options.placement is not None or others or layout.rows != _shipped_default_rows() or node.host in layout.hosts:
         return None
-    return _default_shape(command, node.workers, on_gpus=gpus >= node.workers)
+    return _default_shape(options, node.workers, on_gpus=gpus >= node.workers)
 
 
-def _default_shape(command: Sequence[str], workers: int, *, on_gpus: bool = False) -> Placement:
-    stages = 1 if workers % 2 or value_of(command, "--pipeline") == "dp" else 2
+def _default_shape(options: ScriptOptions, workers: int, *, on_gpus: bool = False) -> Placement:
+    stages = 1 if workers % 2 or options.schedule == "dp" else 2
     return grid(stages, workers // stages, gpu if on_gpus else cpu)
 
 
 def layout_in_allocation(
-    allocation: Allocation, cluster: Cluster, command: Sequence[str], *, directory: Path
+    allocation: Allocation, cluster: Cluster, command: Sequence[str], options: ScriptOptions, *, directory: Path
 ) -> tuple[Cluster, Placement | None, list[str]]:
     """Return the allocation's `cluster` with room for the command's layout, that layout on its nodes, and notes.
 
     The shipped default layout gives way to a shape of all workers, unless it fits the allocation.
     """
-    layout = layout_of(command, directory=directory)
+    layout = layout_of(command, options, directory=directory)
     nodes = (
         f"Slurm job {allocation.job}: {len(cluster.nodes)} node(s), {sum(n.gpus or 0 for n in cluster.nodes)} GPU(s)"
     )
     if layout is None:
         return cluster, None, [f"{nodes}, {cluster.workers} worker(s)"]
-    default = value_of(command, "--placement") is None and layout.rows == _shipped_default_rows()
+    default = options.placement is None and layout.rows == _shipped_default_rows()
     if default and not (fits_exactly(layout, cluster) and all(node.gpus for node in cluster.nodes)):
-        layout = _default_shape(command, cluster.workers)
-    layout = on_allocation(layout, allocation, device=value_of(command, "--device"))
+        layout = _default_shape(options, cluster.workers)
+    layout = on_allocation(layout, allocation, device=options.device)
     return with_room_for(layout, cluster), layout, [f"{nodes}; layout {layout.name} ({layout.shape_text})"]
 
 
@@ -285,29 +301,6 @@ def fallback_note(fallback: Placement, layout: Placement, *, device: str | None 
         f"{fallback.name} ({fallback.shape_text}){flag}; "
         "to choose another, give --placement or edit my_device in device_list.py"
     )
-
-
-def is_elastic(command: Sequence[str], *, directory: Path) -> bool:
-    """Return whether the command's synchroniser lets replicas fail and rejoin."""
-    return survives(synchroniser_of(command), script=_script(command, directory))
-
-
-def synchroniser_of(command: Sequence[str]) -> str:
-    """Return the name of the synchroniser that a command selects."""
-
-    def given(field: str) -> str | bool | None:
-        if field in SWITCHES:
-            return option(field) in command
-        names = STORE_OPTIONS if field == "kvstore" else (option(field),)
-        return next((value for name in names if (value := value_of(command, name)) is not None), None)
-
-    return chosen(given)
-
-
-def _number(command: Sequence[str], name: str) -> int:
-    """Return a command's integer option, or 1; the script itself reports an invalid value."""
-    given = value_of(command, name)
-    return int(given) if given is not None and given.isdecimal() else 1
 
 
 def on_cluster(
@@ -374,17 +367,6 @@ def _script(command: Sequence[str], directory: Path) -> Path | None:
     if script is not None:
         return script.path
     return next((directory / word for word in command if word.endswith(".py") and (directory / word).is_file()), None)
-
-
-def value_of(command: Sequence[str], name: str) -> str | None:
-    """Return the value of a command's option; the last one if it is repeated, as in argparse."""
-    found = None
-    for word, following in zip_longest(command, command[1:]):
-        if word == name:
-            found = following
-        elif word.startswith(f"{name}="):
-            found = word.partition("=")[2]
-    return found
 
 
 def _with_layout(cluster: Cluster, placement: Placement) -> tuple[Process, ...]:

@@ -1,4 +1,4 @@
-"""How flags reach a training script besides its command line.
+"""A training script's options: how they reach it, and what the launcher reads of them (`ScriptOptions`).
 
 A script that calls `heturun.fit` may have an argument parser of its own, which would reject or swallow heturun's flags.
 So the user may put them into HETURUN_ARGS, and the launcher passes its own in HETURUN_ADDED_ARGS. The parser of
@@ -7,25 +7,130 @@ a Trainer script knows none of them, so the launcher moves them from its command
 
 from __future__ import annotations
 
-import json
 import os
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass
+from itertools import zip_longest
 from pathlib import Path
 
-from heturun.launch.process_plan import ProcessPlan, synchroniser_of, value_of
-from pipeline.core import attempt
 from pipeline.core.config.base import FIT
-from pipeline.core.extra_arguments import ADDED_ARGS, STARTED_FOR, USER_ARGS, arguments_in
+from pipeline.core.extra_arguments import ADDED_ARGS, USER_ARGS, arguments_in
 from pipeline.core.options.flags import option
 from pipeline.core.registry import RegistryEntry, load
-from pipeline.core.training_script import TrainingScript, declared_flags, find_training_script, read_api_call
+from pipeline.core.training_script import ApiCall, TrainingScript, declared_flags, find_training_script, read_api_call
+from pipeline.errors import UserError
+from pipeline.sync.registry import STORE_OPTIONS, SWITCHES, chosen
 
 SHAPES_THE_RUN = ("microbatches", "accumulate", "pipeline", "recompute", "partition", "**")  # a profile has the batch
 TRAINER_BATCH = {"per_device_train_batch_size": "--batch-size", "gradient_accumulation_steps": "--accumulate"}
 SPLIT_FLAGS = RegistryEntry(entry_point="pipeline.cli:split_layout_flags", help="loaded lazily: imports all configs")
+OUTPUT_FLAGS = ("--export", "--out", "--metrics", "--trace")
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScriptOptions:
+    """The options of a command that the launcher needs before any worker runs; None where one is not given.
+
+    The command may be any program, so values are not validated: the script reports an invalid one itself.
+
+    Attributes:
+        schedule: --pipeline.
+        synchroniser: the name of the one that all options together select.
+        resumes: whether --resume is given, with or without a directory.
+        resume_from: that directory.
+        outputs: the path of each of `OUTPUT_FLAGS` that is given.
+    """
+
+    placement: str | None
+    device: str | None
+    backend: str | None
+    schedule: str | None
+    profile: str | None
+    synchroniser: str
+    kvstore: str | None
+    min_replicas: int
+    server_replicas: int
+    checkpoint: str | None
+    resumes: bool
+    resume_from: str | None
+    grace: str | None
+    outputs: Mapping[str, str]
+    requires_encryption: bool
+
+    @classmethod
+    def parse(
+        cls, command: Sequence[str], env: Mapping[str, str | None], *, call: ApiCall | None = None
+    ) -> ScriptOptions:
+        """Read the options that a command will find on its command line and in `env`.
+
+        Args:
+            call: the script's call of `fit`, if its literal keyword arguments are to count too.
+
+        Raises:
+            UserError: --placement has no value, or the quotes of a variable are unbalanced.
+        """
+        flags: dict[str, str | None] = {}  # each source overrides those before it, as in the workers
+        if call is not None:
+            for words in call.keywords.values():
+                flags |= flag_values(words)
+        flags |= flag_values(arguments_in(env, USER_ARGS))
+        flags |= flag_values(command)
+        flags |= flag_values(arguments_in(env, ADDED_ARGS))
+        if "--placement" in flags and flags["--placement"] is None:
+            raise UserError("--placement at the end of the command: give the name of a layout after it")
+
+        kvstore = next((flags[name] for name in STORE_OPTIONS if flags.get(name) is not None), None)
+
+        def given(field: str) -> str | bool | None:
+            if field in SWITCHES:
+                return option(field) in flags
+            if field == "kvstore":
+                return kvstore
+            return flags.get(option(field))
+
+        resume_from = flags.get("--resume")
+        if not resume_from or resume_from.startswith("-"):  # a bare --resume
+            resume_from = None
+        return cls(
+            placement=flags.get("--placement"),
+            device=flags.get("--device"),
+            backend=flags.get("--backend"),
+            schedule=flags.get("--pipeline"),
+            profile=flags.get("--profile"),
+            synchroniser=chosen(given),
+            kvstore=kvstore,
+            min_replicas=_count(flags.get("--min-replicas")),
+            server_replicas=_count(flags.get("--server-replicas")),
+            checkpoint=flags.get("--checkpoint"),
+            resumes="--resume" in flags,
+            resume_from=resume_from,
+            grace=flags.get("--grace"),
+            outputs={name: path for name in OUTPUT_FLAGS if (path := flags.get(name)) is not None},
+            requires_encryption="--require-encryption" in flags,
+        )
+
+
+def flag_values(words: Sequence[str]) -> dict[str, str | None]:
+    """Map each long flag to what follows it. A repeated flag keeps its last value, as in argparse.
+
+    >>> flag_values(["train.py", "--lr=1", "--device", "cpu", "--lr", "2", "--resume"])
+    {'--lr': '2', '--device': 'cpu', '--resume': None}
+    """
+    values: dict[str, str | None] = {}
+    for word, following in zip_longest(words, words[1:]):
+        if word.startswith("--"):
+            name, equals, value = word.partition("=")
+            values[name] = value if equals else following
+    return values
+
+
+def _count(text: str | None) -> int:
+    """Return the value of an integer option whose default is 1."""
+    if text is None or not text.isdecimal():
+        return 1
+    return int(text)
 
 
 def uses_api(command: Sequence[str], directory: Path = Path()) -> bool:
@@ -43,37 +148,11 @@ def without_layout_flags(command: Sequence[str]) -> tuple[list[str], list[str]]:
     return [*command[: script.position + 1], *kept], taken
 
 
-def with_variable_flags(command: Sequence[str], env: Mapping[str, str | None]) -> list[str]:
-    """Return the command with the flags of both variables, in the order of their precedence; for reading only."""
-    user, added = arguments_in(env, USER_ARGS), arguments_in(env, ADDED_ARGS)
-    script = find_training_script(command, Path()) if user else None
-    at = len(command) if script is None else script.position + 1
-    return [*command[:at], *user, *command[at:], *added]
-
-
 def with_added_flags(launcher: Sequence[str], command: Sequence[str], flags: Sequence[str]) -> list[str]:
     """Return the arguments of `heturun run` that give the script these flags besides those of `command`."""
     if uses_api(command):
         return [*launcher, "--env", f"{ADDED_ARGS}={shlex.join(flags)}", "--", *command]
     return [*launcher, "--", *command, *flags]
-
-
-def with_real_command(plan: ProcessPlan, command: Sequence[str]) -> ProcessPlan:
-    """Return a plan that was made `with_variable_flags`, changed to run `command`.
-
-    The workers learn what the plan has assumed, so that `fit` can check its keyword arguments against that.
-    """
-    numbers = {name: value_of(plan.command, option(name)) or "1" for name in ("server_replicas", "min_replicas")}
-    assumed = {
-        "placement": value_of(plan.command, "--placement"),
-        "sync": synchroniser_of(plan.command),
-        "chief": plan.cluster.chief.host,
-        **{name: int(text) if text.isdecimal() else 1 for name, text in numbers.items()},
-    }
-    script = plan.training_script
-    is_read = script is None or FIT in script.tasks or plan.env.get(attempt.VARIABLE)  # --replan needs the chief
-    env = {**plan.env, STARTED_FOR: json.dumps(assumed)} if is_read else plan.env
-    return replace(plan, command=tuple(command), env=env)
 
 
 def script_flags(script: TrainingScript, command: Sequence[str]) -> list[str]:
@@ -82,11 +161,12 @@ def script_flags(script: TrainingScript, command: Sequence[str]) -> list[str]:
     if FIT not in script.tasks:
         return list(given)
     if script.uses_trainer:
-        batch = [
-            (flag, value_of(given, f"--{name}") or value_of(given, option(name)))
-            for name, flag in TRAINER_BATCH.items()
-        ]
-        sizes = [word for flag, value in batch if value is not None for word in (flag, value)]
+        values = flag_values(given)
+        sizes = []
+        for name, flag in TRAINER_BATCH.items():
+            value = values.get(f"--{name}") or values.get(option(name))
+            if value is not None:
+                sizes += [flag, value]
         return [*sizes, *arguments_in(os.environ, USER_ARGS), *without_layout_flags(command)[1]]
     call = read_api_call(script.path)
     flags = [*arguments_in(os.environ, USER_ARGS), *(given if call.reads_command_line else ())]

@@ -32,7 +32,6 @@ from heturun.launch.console import Console
 from heturun.launch.encryption import check_encryption
 from heturun.launch.events import JobEvent, Published, Signalled
 from heturun.launch.process_plan import ProcessPlan, plan_job, shown
-from heturun.launch.script_options import with_variable_flags
 from heturun.launch.supervisor.elastic_policy import FaultPolicy
 from heturun.launch.supervisor.grace_period import SAVING_SIGNALS
 from heturun.launch.supervisor.job import (
@@ -52,6 +51,8 @@ from heturun.replan.policy import Cause, Decision, Ending, ReplanRules, ReplanSt
 from heturun.replan.replanned_job import REVIEW_S, ReplannedJob
 from heturun.replan.replanner import Launch, Replanner
 from heturun.replan.snapshot_keeper import SnapshotKeeper
+from pipeline.cluster.exit_handler import USER_STATUS
+from pipeline.cluster.launcher_client import IDENTITY
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
 from pipeline.core.job_restart import CHECKPOINT_DIRECTORY
@@ -129,6 +130,7 @@ class Relauncher:
         self._reasons: list[str] = []  # of the relaunches so far
         self._checkpoints: dict[str, None] = {}  # the paths, in the order of writing
         self._highest_step = 0
+        self._uses_heturun = first.training_script is not None  # otherwise its workers must report that it does
         self._doing = "starting"  # while no attempt runs
         self._measure_at = 0.0
         self._batches_left: list[tuple[float, int]] = []  # the attempt's first and newest (time, batches)
@@ -244,8 +246,7 @@ class Relauncher:
         if launch.placement.num_pipelines < self._min_replicas:
             return f"{self._those_left()} cannot hold --min-replicas {self._min_replicas} pipelines"
         try:
-            plan = self._process_plan(launch)
-            check_encryption(plan, plan.command)
+            check_encryption(self._process_plan(launch))
         except UserError as error:
             return str(error)
         return ""
@@ -330,7 +331,6 @@ class Relauncher:
             attempt = replace(attempt, partitions=layout.partitions, microbatches=layout.microbatches)
             attempt = replace(attempt, depths=layout.depths, schedule=launch.schedule)
         cluster = self._members.cluster()
-        command = with_variable_flags(first.command, first.env)
         present = {node.host for node in cluster.nodes}  # a host that has only just been lost fails the attempt
         lost = [
             Node(host=host, workers=launch.placement.size, chief=not present)
@@ -340,7 +340,12 @@ class Relauncher:
         cluster = replace(cluster, nodes=(*cluster.nodes, *lost))
         env = {**first.env, VARIABLE: attempt.to_json()}
         return plan_job(
-            cluster, launch.placement, command, directory=first.directory, env=env, launching_host=self._members.here
+            cluster,
+            launch.placement,
+            first.command,
+            directory=first.directory,
+            env=env,
+            launching_host=self._members.here,
         )
 
     @property
@@ -355,7 +360,7 @@ class Relauncher:
             self._console.note(f"relaunch {self._attempt.relaunches}: {reason}; {launch.describe()}")
             if self._trained is not None and self._keeper.newest is None and not self._checkpoints:
                 self._console.note("nothing is saved, so training repeats from the job's first step")
-        plan = replace(self._process_plan(launch), command=self._first.command)
+        plan = self._process_plan(launch)
         saved = self._progress()
         routes = self._members.routes()
         loopbacks = {node.host: LOOPBACK for node in plan.all_nodes}  # for hosts that have only just been lost
@@ -388,6 +393,12 @@ class Relauncher:
             job.kill_all()
         if end is None:
             self._members.finished = self._keeper.is_finished()
+            if not self._uses_heturun:
+                self._console.finish(
+                    f"heturun: --replan: {shown(self._first.command):.80} has ended without training through "
+                    "heturun.fit, heturun.Trainer or a built-in script; use one of them, or leave out --replan"
+                )
+                return USER_STATUS
             return job.conclude(end, summary=self._summary())
         _forward_signals(self._signals, job.events, self._events)
         if job.signalled is not None:
@@ -465,6 +476,8 @@ class Relauncher:
             self._remember()
         elif isinstance(event, Published) and event.key == CHECKPOINT_DIRECTORY:
             self._attempt = replace(self._attempt, resumes=True)
+        elif isinstance(event, Published) and event.key == IDENTITY:
+            self._uses_heturun = True
         if before != (self._replanner.workload, self._attempt):
             self._remember()
 

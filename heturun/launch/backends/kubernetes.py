@@ -18,14 +18,13 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from hashlib import sha256
-from itertools import chain
 from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
 import yaml
 
-from heturun.launch.process_plan import Process, ProcessPlan, shown, value_of
-from heturun.launch.script_options import with_variable_flags
+from heturun.launch.process_plan import Process, ProcessPlan, shown
+from heturun.launch.script_options import ScriptOptions
 from pipeline.core.config.base import FIT
 from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
 from pipeline.core.extra_arguments import ADDED_ARGS, arguments_in
@@ -127,15 +126,17 @@ def manifest(plan: ProcessPlan, *, env: Mapping[str, str], key: str, options: Po
     Raises:
         UserError: the hosts have different process counts, or the command could not be started a second time.
     """
-    command, added = _restartable_command(plan)
-    plan = _with_cuda_devices(replace(plan, command=_with_all_flags(plan)))  # this command is only read
+    script_options = _options_with_keywords(plan)
+    command, added = _restartable_command(plan, script_options)
+    plan = _with_cuda_devices(replace(plan, options=script_options))
     pods, env = _pods(plan), {**env, **added}
     name = f"heturun-{sha256(key.encode()).hexdigest()[:6]}"  # unique, so that jobs can coexist
     hidden = {each: value for each, value in env.items() if each in options.forwarded or _is_credential(each, value)}
     public = {each: value for each, value in env.items() if each not in hidden and each != "HETURUN_KEY"}
     if plan.placement is not None:
         public["HETURUN_PLACEMENT"] = with_pod_gpus(plan.placement).to_json()
-    mounts, checkpoint = _mounts(options.volumes), value_of(plan.command, "--checkpoint")
+    mounts = _mounts(options.volumes)
+    checkpoint = plan.options.checkpoint
     secrets = {_QuotedText(each): _QuotedText(value) for each, value in {**hidden, "HETURUN_KEY": key}.items()}
     service = {"clusterIP": "None", "publishNotReadyAddresses": True, "selector": {"job-name": name}}
     objects = [_object("v1", "Secret", name, stringData=secrets), _object("v1", "Service", name, spec=service)]
@@ -168,7 +169,7 @@ def with_pod_gpus(placement: Placement) -> Placement:
 
 def _with_cuda_devices(plan: ProcessPlan) -> ProcessPlan:
     """Give each worker a GPU under `--device cuda`, if neither a layout nor the cluster file has named its device."""
-    if value_of(plan.command, "--device") != "cuda":
+    if plan.options.device != "cuda":
         return plan
     workers = (replace(p, device=f"gpu{p.local_rank}") if p.device == "-" else p for p in plan.processes)
     return replace(plan, processes=tuple(workers))
@@ -241,7 +242,7 @@ def _pod(
             *({"name": claims[mount.claim], "mountPath": _QuotedText(mount.path)} for mount in mounts),
         ],
     }
-    if not posixpath.isabs(value_of(plan.command, "--checkpoint") or "/"):
+    if not posixpath.isabs(plan.options.checkpoint or "/"):
         container["workingDir"] = WORKING_DIRECTORY  # with another, checkpoints would miss their volume
     volumes = [{"name": each, "persistentVolumeClaim": {"claimName": _QuotedText(c)}} for c, each in claims.items()]
     return {
@@ -259,7 +260,7 @@ def _ranks(workers: Sequence[Process]) -> str:
 
 
 def _on_gpus(plan: ProcessPlan, workers: Sequence[Process]) -> list[Process]:
-    on_cpus = value_of(plan.command, "--device") == "cpu"
+    on_cpus = plan.options.device == "cpu"
     return [worker for worker in workers if worker.device.startswith("gpu") and not on_cpus]
 
 
@@ -277,7 +278,7 @@ def _resources(plan: ProcessPlan, pods: Sequence[Sequence[Process]], options: Po
 
 
 def _grace_s(plan: ProcessPlan) -> float:
-    given = value_of(plan.command, "--grace") or plan.env.get(GRACE_VARIABLE) or str(DEFAULT_GRACE_S)
+    given = plan.options.grace or plan.env.get(GRACE_VARIABLE) or str(DEFAULT_GRACE_S)
     try:
         if 0 <= float(given) < math.inf:
             return float(given)
@@ -286,36 +287,33 @@ def _grace_s(plan: ProcessPlan) -> float:
     raise UserError(f"--grace {given}: expected 0 or more seconds")
 
 
-def _resumes(command: Sequence[str]) -> bool:
-    return any(word.partition("=")[0] == "--resume" for word in command)
-
-
-def _with_all_flags(plan: ProcessPlan) -> tuple[str, ...]:
-    """Return the command with the flags of its environment, and with the literal keywords of a call of `fit`."""
+def _options_with_keywords(plan: ProcessPlan) -> ScriptOptions:
+    """Return the command's options together with the literal keyword arguments of a call of `fit`."""
     script = plan.training_script
     if script is None or FIT not in script.tasks:
-        return tuple(with_variable_flags(plan.command, plan.env))
-    call, after = read_api_call(script.path), script.position + 1
-    flags = with_variable_flags(plan.command if call.reads_command_line else plan.command[:after], plan.env)[after:]
-    return (*plan.command[:after], *chain.from_iterable(call.keywords.values()), *flags)
+        return plan.options
+    call = read_api_call(script.path)
+    command_line = plan.command if call.reads_command_line else ()
+    return ScriptOptions.parse(command_line, plan.env, call=call)
 
 
-def _restartable_command(plan: ProcessPlan) -> tuple[tuple[str, ...], dict[str, str]]:
+def _restartable_command(plan: ProcessPlan, options: ScriptOptions) -> tuple[tuple[str, ...], dict[str, str]]:
     """Return a command and further variables that serve both the first start and every restart."""
-    script, flags = plan.training_script, _with_all_flags(plan)
+    script = plan.training_script
     if script is None:
         return plan.command, {}
-    checkpoint, named = value_of(flags, "--checkpoint"), value_of(flags, "--resume")
-    if checkpoint and named and not named.startswith("-") and _in_pod(named) != _in_pod(checkpoint):
+    checkpoint = options.checkpoint
+    named = options.resume_from
+    if checkpoint and named and _in_pod(named) != _in_pod(checkpoint):
         raise UserError(
             f"--print k8s: with --resume {named}, a restarted job would not continue from --checkpoint {checkpoint}; "
             f"give --checkpoint {named}, or --init {named} to take only the weights"
         )
-    resume = ["--resume"] if checkpoint and not _resumes(flags) else []
+    resume = ["--resume"] if checkpoint and not options.resumes else []
     if FIT not in script.tasks:
         return (*plan.complete_command, *resume), {}
-    layout = value_of(flags, "--placement")
-    if layout != value_of(with_variable_flags(plan.command, plan.env), "--placement") and layout is not None:
+    layout = options.placement
+    if layout != plan.options.placement and layout is not None:
         raise UserError(f"--print k8s: placement={layout!r} decides the pods; give --placement {layout} as a flag too")
     return plan.command, {ADDED_ARGS: shlex.join([*arguments_in(plan.env, ADDED_ARGS), *resume])}  # it may parse argv
 
@@ -344,17 +342,17 @@ def _is_mounted(path: str, mounts: Sequence[_Mount]) -> bool:
 
 def _notes(plan: ProcessPlan, pods: Sequence[Sequence[Process]], mounts: Sequence[_Mount]) -> list[str]:
     notes = []
-    if value_of(plan.command, "--checkpoint") is None:
+    if plan.options.checkpoint is None:
         notes.append("found no --checkpoint DIR; without one on a volume, a lost pod restarts training from the start")
-    elif not _resumes(plan.command):
+    elif not plan.options.resumes:
         added = plan.training_script is not None
         notes.append(f"restarts need --resume: {'it was added' if added else 'add it, unless the script sets it'}")
-    for option in ("--export", "--out", "--metrics", "--trace"):
-        if (path := value_of(plan.command, option)) is not None and not _is_mounted(path, mounts):
+    for option, path in plan.options.outputs.items():
+        if not _is_mounted(path, mounts):
             notes.append(f"{option} {path} is on no volume and is lost with its pod; give --volume CLAIM:PATH")
     if len(gpus := {_gpus(plan, pod) for pod in pods}) > 1:
         notes.append(f"all pods are alike, so each reserves {max(gpus)} GPU(s), although some use only {min(gpus)}")
-    if value_of(plan.command, "--device") != "cpu" and any(each.device in ("auto", "-") for each in plan.processes):
+    if plan.options.device != "cpu" and any(each.device in ("auto", "-") for each in plan.processes):
         notes.append("no GPU is reserved; for GPUs give --device cuda, or `gpus:` in a cluster file")
     if plan.cluster.servers > 1:
         notes.append("`servers` has no effect: pod 0 runs the coordinator and the only parameter server")

@@ -12,8 +12,7 @@ from dataclasses import replace
 from heturun.launch import hosts
 from heturun.launch.allocation import AllocatedNode, Allocation, read_allocation
 from heturun.launch.cluster_config import LOCAL
-from heturun.launch.process_plan import ProcessPlan, value_of
-from heturun.launch.script_options import with_variable_flags
+from heturun.launch.process_plan import ProcessPlan
 from pipeline.cluster.slurm_env import in_job
 from pipeline.errors import UserError
 
@@ -26,7 +25,7 @@ MEMORY_LIMITS = ("SLURM_MEM_PER_NODE", "SLURM_MEM_PER_CPU", "SLURM_MEM_PER_GPU")
 
 def avoids_mpirun(plan: ProcessPlan, environ: Mapping[str, str]) -> bool:
     """Return whether `--launcher auto` does without mpirun, which kills its ranks a second after Slurm's SIGTERM."""
-    return in_job(environ) and value_of(with_variable_flags(plan.command, plan.env), "--backend") != "mpi"
+    return in_job(environ) and plan.options.backend != "mpi"
 
 
 def with_job_steps(

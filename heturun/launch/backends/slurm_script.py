@@ -13,8 +13,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from heturun.launch.process_plan import ProcessPlan, value_of
-from heturun.launch.script_options import uses_api, with_variable_flags
+from heturun.launch.process_plan import ProcessPlan
+from heturun.launch.script_options import ScriptOptions, uses_api
 from pipeline.core.config.output import DEFAULT_GRACE_S
 from pipeline.core.extra_arguments import ADDED_ARGS
 from pipeline.core.training_script import read_api_call
@@ -72,7 +72,7 @@ def batch_script(plan: ProcessPlan, *, options: Sequence[str], grace_s: float | 
 
 def _warning_s(plan: ProcessPlan, grace_s: float | None) -> int:
     """Return how long before the time limit Slurm is to warn, from heturun's --grace and the command's."""
-    given = value_of(with_variable_flags(plan.command, plan.env), "--grace") or ""
+    given = plan.options.grace or ""
     graces = [DEFAULT_GRACE_S if grace_s is None else grace_s, float(given) if re.fullmatch(r"\d+\.?\d*", given) else 0]
     return min(math.ceil(max(graces)) + WARNING_MARGIN_S, MAX_WARNING_S)
 
@@ -81,8 +81,7 @@ def _resources(plan: ProcessPlan) -> list[str]:
     """Return sbatch's options for the plan's hosts. Every node gets what the fullest one needs."""
     workers = [len(plan.on(node.host)) for node in plan.nodes]
     gpus = [int(each.device.removeprefix("gpu")) + 1 for each in plan.processes if each.device.startswith("gpu")]
-    device = value_of(with_variable_flags(plan.command, plan.env), "--device")
-    if plan.placement is None and not gpus and device == "cuda":
+    if plan.placement is None and not gpus and plan.options.device == "cuda":
         gpus = workers
     uneven = plan.placement is None and len(set(workers)) > 1  # the number of tasks is then the number of replicas
     if uneven and gpus:
@@ -99,18 +98,19 @@ def _resumable(plan: ProcessPlan) -> tuple[str, str | None, bool]:
 
     The first two are shell text. Only train_resnet.py and its like get a default directory: others may reject it.
     """
-    flags, api_call = with_variable_flags(plan.command, plan.env), None
+    api_call = None
     if plan.training_script is not None and uses_api(plan.command):
         api_call = read_api_call(plan.training_script.path)
-        flags = [*(word for words in api_call.keywords.values() for word in words), *flags]
-    directory, source = value_of(flags, "--checkpoint"), value_of(flags, "--resume")
-    source = source if source and not source.startswith("-") else None
+    options = ScriptOptions.parse(plan.command, plan.env, call=api_call)
+    directory = options.checkpoint
+    source = options.resume_from
     if source is not None and (directory is None or Path(source) != Path(directory)):
         raise UserError(
             f"--print slurm: with --resume {source}, every requeue would go back to that checkpoint; give "
             "--checkpoint DIR --resume, with the checkpoint to start from in DIR"
         )
-    command, resumes = shlex.join(plan.command), source is not None or "--resume" in flags
+    command = shlex.join(plan.command)
+    resumes = options.resumes
     quoted = None if directory is None else shlex.quote(directory)
     if api_call is not None and (directory is not None or "checkpoint" in api_call.unknown):
         resumes = resumes or "resume" in api_call.unknown

@@ -59,7 +59,7 @@ from heturun.launch.events import (
     RankOutput,
     Signalled,
 )
-from heturun.launch.process_plan import ProcessPlan, value_of
+from heturun.launch.process_plan import ProcessPlan
 from heturun.launch.roles import Helper
 from heturun.launch.supervisor.control_server import ControlServer
 from heturun.launch.supervisor.coordinator_monitor import CoordinatorMonitor
@@ -273,7 +273,7 @@ class Job:
         usage_error = USER_STATUS in (cause.exited, self.fallback_status)
         if self.restarts >= self.rules.max_restarts or self.started_helpers or usage_error:
             return False
-        saves = bool(self.directories) or value_of(self.plan.command, "--checkpoint") is not None
+        saves = bool(self.directories) or self.plan.options.checkpoint is not None
         if not saves and self.plan.default_min_replicas is None:
             self.console.note("--max-restarts: the job is not restarted, since it has no --checkpoint to resume from")
         return saves

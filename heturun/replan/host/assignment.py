@@ -18,7 +18,6 @@ from typing import Any
 from heturun.launch.backends.launchers import Routes, start_message
 from heturun.launch.cluster_config import Cluster, Node
 from heturun.launch.process_plan import ProcessPlan, plan_job
-from heturun.launch.script_options import with_real_command, with_variable_flags
 from pipeline.cluster.channel import ControlMessage
 from pipeline.cluster.launcher_client import JOURNAL_VARIABLE
 from pipeline.core.attempt import VARIABLE as LAYOUT_VARIABLE
@@ -108,11 +107,10 @@ class JobShape:
         ]
         env = {**config.env, **{each: f"{value:g}" for each, value in self.seconds.items()}}
         env |= {LAYOUT_VARIABLE: self.layout.to_json(), **dict.fromkeys(self.switches, "1")}
-        command = with_variable_flags(config.command, env)
-        plan = plan_job(
-            Cluster(tuple(nodes)), self.placement, command, directory=config.directory, env=env, launching_host=host
+        cluster = Cluster(tuple(nodes))
+        return plan_job(
+            cluster, self.placement, config.command, directory=config.directory, env=env, launching_host=host
         )
-        return with_real_command(plan, config.command)
 
 
 @dataclass(frozen=True, kw_only=True)

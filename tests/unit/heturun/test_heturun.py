@@ -23,6 +23,7 @@ from heturun.launch.process_plan import (
     on_cluster,
     plan_job,
 )
+from heturun.launch.script_options import ScriptOptions
 from heturun.launch.supervisor.root_cause import EXIT_S, SETTLE_S, RankStates, RootCause
 from pipeline.cluster.cpu_limits import cgroup_cpu_quota, share, threads_per_worker
 from pipeline.errors import UserError
@@ -196,12 +197,13 @@ def test_layout_comes_from_the_option_or_the_device_list_beside_the_script(tmp_p
     (tmp_path / "sub" / "train.py").write_text("")
     script = ["python3", "sub/train.py"]
     found = [
-        layout_of([*script, *more], directory=tmp_path) for more in ([], ["--placement", "two"], ["--placement=two"])
+        command_layout([*script, *more], directory=tmp_path)
+        for more in ([], ["--placement", "two"], ["--placement=two"])
     ]
     assert [layout.num_pipelines for layout in found if layout is not None] == [1, 2, 2]
-    again = layout_of([*script, "--placement=one", "--placement", "two"], directory=tmp_path)
+    again = command_layout([*script, "--placement=one", "--placement", "two"], directory=tmp_path)
     assert again is not None and again.num_pipelines == 2, "the script has the last one, too"
-    assert layout_of(["python3", "-c", "pass"], directory=tmp_path) is None
+    assert command_layout(["python3", "-c", "pass"], directory=tmp_path) is None
 
 
 def test_default_layout_falls_back_to_the_local_workers_with_a_note() -> None:
@@ -209,7 +211,7 @@ def test_default_layout_falls_back_to_the_local_workers_with_a_note() -> None:
 
     def taken(workers: int, *more: str, layout: Placement = default, gpus: int = 0) -> Placement | None:
         cluster = this_machine(workers=workers, servers=0)
-        return fallback_layout(["python3", "train.py", *more], layout, cluster, gpus=gpus)
+        return fallback_layout(ScriptOptions.parse(more, {}), layout, cluster, gpus=gpus)
 
     shapes = {workers: taken(workers) for workers in (1, 2, 3, 4)}
     assert {w: p and (p.num_stages, p.num_pipelines) for w, p in shapes.items()} == {
@@ -229,7 +231,7 @@ def test_default_layout_falls_back_to_the_local_workers_with_a_note() -> None:
     assert taken(4, "--placement", "pipe_4_4") is None  # an explicit layout is kept, even if it does not fit
     assert taken(4, layout=Placement("mine", ((rcpu("w9", 0),),))) is None  # the user's own file
     for cluster in (plan_cluster("w0"), plan_cluster("a", "b")):
-        assert fallback_layout(["train.py"], default, cluster, gpus=0) is None
+        assert fallback_layout(ScriptOptions.parse([], {}), default, cluster, gpus=0) is None
 
 
 def test_gpus_are_counted_without_cuda(tmp_path: Path) -> None:
@@ -370,6 +372,10 @@ def test_help_is_instant_and_imports_no_torch() -> None:
     assert min(times) < 0.3
 
 
+def command_layout(command: list[str], *, directory: Path) -> Placement | None:
+    return layout_of(command, ScriptOptions.parse(command, {}), directory=directory)
+
+
 def plan_cluster(*hosts: str) -> Cluster:
     """Two workers on every host."""
     return Cluster(tuple(Node(host=host, workers=2, chief=i == 0) for i, host in enumerate(hosts)))
@@ -377,7 +383,7 @@ def plan_cluster(*hosts: str) -> Cluster:
 
 def test_missing_option_value_is_a_usage_error() -> None:
     with pytest.raises(UserError, match="--placement"):
-        layout_of(["python3", "x.py", "--placement"], directory=Path("/"))
+        command_layout(["python3", "x.py", "--placement"], directory=Path("/"))
 
 
 def test_deleted_working_directory_is_a_one_line_error(

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from heturun.launch.process_plan import is_elastic
+from heturun.launch.cluster_config import this_machine
+from heturun.launch.process_plan import plan_job
 from pipeline.analysis.plan import build_problem, propose
 from pipeline.analysis.simulate import settings_of
 from pipeline.api.loop_options import check_loop_options
@@ -105,7 +106,9 @@ def test_in_simulation_it_does_not_wait_for_a_slow_replica():
 @pytest.mark.parametrize("elastic", [True, False])
 def test_it_is_launched_as_declared_and_mixes_the_replicas(elastic, declare, tmp_path, monkeypatch):
     declare(elastic=elastic)
-    assert is_elastic(["python3", "train.py", "--sync", "half-way"], directory=tmp_path) == elastic
+    command = ["python3", "train.py", "--sync", "half-way"]
+    processes = plan_job(this_machine(workers=2, servers=0), None, command, directory=str(tmp_path), env={})
+    assert (processes.default_min_replicas is not None) == elastic
     mixers = set()
     mix = HalfWay.mix
 
