@@ -1,6 +1,6 @@
 """Job-wide collectives for small values (metrics, reports, the leader's decisions), and their static implementation.
 
-    sum_over_pipelines   last stages: {"loss": 2.5} {"loss": 1.5}  ─►  {"loss": 4.0} on both
+    agree                every rank's record, folded field by field (`core/agreement.py`), on all ranks
     broadcast_from_zero  rank 0's value; a UserError is raised on all ranks
     gather_to_zero       every rank's value, on rank 0
 
@@ -11,14 +11,34 @@ Values travel as JSON, so tuples come back as lists. A static job uses torch.dis
 from __future__ import annotations
 
 import secrets
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any, Protocol
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, NamedTuple, Protocol
 
 import torch.distributed as dist
 
 from pipeline.cluster.json_collectives import broadcast_value, gather_values
 from pipeline.cluster.world import World
+from pipeline.core.agreement import Fold, Record, decode_record, encode_record, fold_records
+from pipeline.errors import UserError
 from pipeline.report.training_log import MetricsExchange, SynchronousExchange
+
+
+class Sums(NamedTuple):
+    """Quantities whose names are known only at run time, such as a criterion's metrics."""
+
+    by_name: Annotated[dict[str, float], Fold.SUM]
+
+
+class Problem(NamedTuple):
+    """The text of an error or a warning."""
+
+    text: Annotated[str | None, Fold.FIRST]
+
+
+class Done(NamedTuple):
+    """Whether the rank that was to do something for all has done it, and was not lost meanwhile."""
+
+    is_done: Annotated[bool, Fold.ANY]
 
 
 class Collectives(Protocol):
@@ -44,11 +64,26 @@ class Collectives(Protocol):
     def connect(self) -> None:
         """Connect to the other ranks; a second call does nothing. Raises as `World.connect`."""
 
+    def agree(
+        self, record: Record, *, last_stages: bool = False, patient: bool = False, if_cut_off: Record | None = None
+    ) -> Record:
+        """Return the fold of all live ranks' records, which are of one class; see `pipeline.core.agreement`.
+
+        Args:
+            last_stages: agree among the last stages, which alone call this.
+            patient: wait beyond --timeout while a rank reports start-up progress. An elastic job always does.
+            if_cut_off: what to return instead of raising the errors below, where the pipeline's other stages might not
+                raise them. All stages then meet the error at their next request for a batch.
+
+        Raises:
+            Fenced, CoordinatorLost, TooFewReplicas: this rank is cut off from an elastic job.
+        """
+
     def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
-        """Sum each value over the last stages, which alone call this; a missing key counts as 0."""
+        """Agree on `Sums` among the last stages; a rank that is cut off gets its own."""
 
     def sum_over_all(self, sums: dict[str, float]) -> dict[str, float]:
-        """Sum each value over all ranks; a missing key counts as 0."""
+        """Agree on `Sums` among all ranks; a rank that is cut off gets its own."""
 
     def from_last_stage(self, value: Any) -> Any:
         """Return the last stage's `value`; called by all stages of one pipeline."""
@@ -63,7 +98,7 @@ class Collectives(Protocol):
         """Return one rank's value, the same on all ranks, including those that join later; for use at start-up."""
 
     def first_problem(self, value: str | None) -> str | None:
-        """Return the lowest rank's error message, if any; for use at start-up. A rank that joins late gets its own."""
+        """Agree on a `Problem` at start-up. A rank that joins late, or is fenced, gets its own."""
 
     def any_of(self, value: bool) -> bool:
         """Return whether any rank passed True."""
@@ -142,19 +177,34 @@ class StaticCollectives:
         assert isinstance(group, dist.ProcessGroup)
         return group
 
-    def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
+    def agree(
+        self, record: Record, *, last_stages: bool = False, patient: bool = False, if_cut_off: Record | None = None
+    ) -> Record:
         world = self.world
-        if world.num_pipelines == 1:
-            return dict(sums)
-        ranks = [world.last_rank_of(pipeline) for pipeline in range(world.num_pipelines)]
-        with world.waiting("adding up metrics", ranks):
-            return add_rows(gather_values(sums, self.last_row()))
+        ranks: Sequence[int] = range(world.size)
+        if last_stages:
+            ranks = [world.last_rank_of(pipeline) for pipeline in range(world.num_pipelines)]
+        if len(ranks) == 1:
+            return record
+
+        group = self.last_row() if last_stages else dist.group.WORLD
+        awaited = f"the agreement on {type(record).__name__}"
+        if patient:
+            assert not last_stages, "the barrier needs all ranks"
+            world.barrier(awaited)
+        with world.waiting(awaited, ranks):
+            messages = gather_values(encode_record(record), group)
+        try:
+            values = fold_records(messages)
+        except ValueError as error:
+            raise UserError(f"the ranks cannot agree: {error}; all must make the same calls, in one order") from None
+        return decode_record(type(record), values)
+
+    def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
+        return self.agree(Sums(dict(sums)), last_stages=True).by_name
 
     def sum_over_all(self, sums: dict[str, float]) -> dict[str, float]:
-        if self.world.size == 1:
-            return dict(sums)
-        with self.world.waiting("adding up what was sent", range(self.world.size)):
-            return add_rows(gather_values(sums, dist.group.WORLD))
+        return self.agree(Sums(dict(sums))).by_name
 
     def from_last_stage(self, value: Any) -> Any:
         world = self.world
@@ -172,13 +222,7 @@ class StaticCollectives:
         return self.broadcast_from_zero(value)
 
     def first_problem(self, value: str | None) -> str | None:
-        self.world.barrier("the checks at the start")
-        with self.world.waiting("the checks at the start", range(self.world.size)):
-            problems: list[str | None] = gather_values(value, self._everyone())
-        return next((problem for problem in problems if problem is not None), None)
-
-    def _everyone(self) -> dist.ProcessGroup | None:
-        return None if self.world.size == 1 else dist.group.WORLD
+        return self.agree(Problem(value), patient=True).text
 
     def any_of(self, value: bool) -> bool:
         """Return True after a barrier: the only use is to ask whether rank 0 is alive, which it must be here."""
@@ -210,9 +254,3 @@ class StaticCollectives:
 
     def generations(self) -> tuple[int, Mapping[int, int]]:
         return 0, {}
-
-
-def add_rows(rows: Collection[Mapping[str, float]]) -> dict[str, float]:
-    """Sum each value over the rows; a missing key counts as 0."""
-    keys = dict.fromkeys(key for row in rows for key in row)
-    return {key: float(sum(row.get(key, 0.0) for row in rows)) for key in keys}

@@ -15,7 +15,7 @@ import os
 import secrets
 import threading
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -31,13 +31,14 @@ from pipeline.cluster.world import World
 from pipeline.coordination.rpc.client import Client
 from pipeline.coordination.rpc.errors import Welcome
 from pipeline.coordination.rpc.messages import FRAME_BYTES, JobRules
-from pipeline.coordination.state.gather import add_up
+from pipeline.core.agreement import Record, decode_record, encode_record, fold_records
 from pipeline.core.device_thread import DeviceThread
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.core.peers import server
 from pipeline.core.sections import Sections
 from pipeline.core.server_ring import check_server_replicas
-from pipeline.errors import CoordinatorLost, Fenced, PeerLost, TooFewReplicas, UntrustedMessage
+from pipeline.errors import Fenced, PeerLost, UntrustedMessage
+from pipeline.replicas.collectives import Problem, Sums
 from pipeline.replicas.elastic_group import ElasticGroup, Endpoint
 from pipeline.replicas.nccl.carrier import NcclCarrier
 from pipeline.replicas.nccl.pair import TorchPair, nccl_backend
@@ -353,7 +354,7 @@ class ElasticCollectives:
     def agree_on_run_name(self, proposal: str) -> str:
         """Return the name that was proposed first, so that a later logging rank writes to the same directory."""
         with suppress(Fenced):  # a fenced pipeline finds out again in the training loop
-            return self.elastic_group.agree("run name", proposal)
+            return self.elastic_group.first_proposal("run name", proposal)
         return proposal
 
     def is_logging_rank(self) -> bool:
@@ -371,31 +372,35 @@ class ElasticCollectives:
         """Return the values that were sent to this rank since the last call."""
         return self.elastic_group.client.received_values()
 
-    def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
-        """Sum over the live last stages; a pipeline that is fenced or has lost the coordinator gets its own values.
+    def agree(
+        self, record: Record, *, last_stages: bool = False, patient: bool = False, if_cut_off: Record | None = None
+    ) -> Record:
+        try:
+            with naming_stalled_phases() if patient else nullcontext():
+                return self.elastic_group.agree(record, scope="stage" if last_stages else "all")
+        except DEFERRED_ERRORS:
+            if if_cut_off is None:
+                raise
+            return if_cut_off
 
-        It does not raise here, because its other stages would not. They all meet the error at the next batch request.
-        """
-        return self._sum(sums, "stage")
+    def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
+        local = Sums(dict(sums))
+        return self.agree(local, last_stages=True, if_cut_off=local).by_name
 
     def sum_over_all(self, sums: dict[str, float]) -> dict[str, float]:
-        """Sum over all live ranks; errors are deferred as in `sum_over_pipelines`."""
-        return self._sum(sums, "all")
-
-    def _sum(self, sums: dict[str, float], scope: str) -> dict[str, float]:
-        try:
-            added: dict[str, float] = self.elastic_group.gather("sums", sums, scope=scope, fold="sum")
-        except (Fenced, CoordinatorLost, TooFewReplicas):
-            return dict(sums)
-        return added
+        local = Sums(dict(sums))
+        return self.agree(local, if_cut_off=local).by_name
 
     def sum_to_logging_rank(self, sums: dict[str, float]) -> dict[str, float]:
         """Like `sum_over_pipelines`, for sums with many keys: only the logging rank gets the result, the others {}."""
+        message = encode_record(Sums(sums))
         try:
-            rows = self.elastic_group.gather("sums to speaker", sums, scope="stage", fold="rows to first")
-        except (Fenced, CoordinatorLost, TooFewReplicas):
+            messages = self.elastic_group.gather("sums to speaker", message, scope="stage", fold="rows to first")
+        except DEFERRED_ERRORS:
             return dict(sums)
-        return {} if rows is None else add_up(rows.values())
+        if messages is None:
+            return {}
+        return decode_record(Sums, fold_records(list(messages.values()))).by_name
 
     def from_last_stage(self, value: Any) -> Any:
         if self.world.num_stages == 1:
@@ -418,7 +423,7 @@ class ElasticCollectives:
                 raise PeerLost(
                     f"rank {self._leader} was lost during start-up, before its broadcast; start the job again"
                 )
-        return from_envelope(self.elastic_group.agree("from zero", zero), f"rank {self._leader}")
+        return from_envelope(self.elastic_group.first_proposal("from zero", zero), f"rank {self._leader}")
 
     def gather_to_zero(self, value: Any) -> list[Any] | None:
         """Gather all live ranks' values on the lowest of them; long lists are downsampled to fit a message."""
@@ -429,15 +434,13 @@ class ElasticCollectives:
     def reference_value(self, value: Any) -> Any:
         """The value that reached the coordinator first, so that no particular rank has to be alive."""
         with suppress(Fenced):  # a pipeline that was declared lost finds out again in the training loop
-            return self.elastic_group.agree("reference", value)
+            return self.elastic_group.first_proposal("reference", value)
         return value
 
-    @naming_stalled_phases()
     def first_problem(self, value: str | None) -> str | None:
         if not self.joined_late:
             with suppress(Fenced):
-                problem: str | None = self.elastic_group.gather("problem", value, scope="all", fold="given")
-                return problem or value
+                return self.agree(Problem(value), patient=True).text or value
         return value
 
     def any_of(self, value: bool) -> bool:

@@ -1,7 +1,7 @@
 """One worker's view of the live workers of an elastic job: membership, peer addresses and small collectives.
 
-    gather("sums", value, scope="stage", fold="sum")    one result for all that are live when the first one calls
-    agree("live", value)                                the value that reaches the coordinator first wins
+    agree(record)                    one folded record for all that are live when the first one calls
+    first_proposal("live", value)    the value that reaches the coordinator first wins
 
 Each section that the worker holds has its own peer-to-peer endpoint, whose peers hold that section in other pipelines.
 Calls are numbered within a segment, so that a worker that joins later uses the same keys.
@@ -18,6 +18,7 @@ from functools import reduce
 from typing import Any, TypeVar
 
 from pipeline.coordination.rpc.client_api import ClientApi
+from pipeline.core.agreement import Record, decode_record, encode_record
 from pipeline.core.peers import Group, Peer, endpoint_in, returning_server, server
 from pipeline.core.sections import Sections
 from pipeline.replicas.p2p.frames import SentBytes
@@ -240,7 +241,12 @@ class ElasticGroup:
         """
         return self.client.gather(self._key(f"{what}/{scope}"), value, scope, fold).result()
 
-    def agree(self, what: str, value: T) -> T:
+    def agree(self, record: Record, *, scope: str = "all") -> Record:
+        """Return the fold of the records of the live members of `scope`, as `Collectives.agree` does."""
+        values = self.gather(type(record).__name__, encode_record(record), scope=scope, fold="record")
+        return decode_record(type(record), values)
+
+    def first_proposal(self, what: str, value: T) -> T:
         """Return the value that reached the coordinator first."""
         answer: Future[Any] = self.client.first(self._key(what), value, self._segment)
         agreed: T = answer.result()
@@ -248,5 +254,5 @@ class ElasticGroup:
 
     def live_pipelines(self) -> Sequence[int]:
         """Return the live pipelines, the same list on all workers."""
-        agreed: list[int] = self.agree("live", list(self.client.live))
+        agreed: list[int] = self.first_proposal("live", list(self.client.live))
         return agreed

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from pipeline.coordination.state.membership import Requester
+from pipeline.core.agreement import fold_records
 
 HISTORY_SIZE = 256  # finished gathers; the oldest are forgotten
 MAX_WAITING = 64  # gathers that one worker may wait for at a time
@@ -59,6 +60,14 @@ def logging_rank(ranks: Iterable[int], stages: int) -> int:
     return next((rank for rank in ranks if rank % stages == stages - 1), ranks[0])
 
 
+def _fold_records(messages: list[Any]) -> list[Any] | None:
+    """Return None for records that do not fit together, so that the workers fail and not the coordinator."""
+    try:
+        return fold_records(messages)
+    except ValueError:
+        return None
+
+
 class Fold(NamedTuple):
     """A reduction: `value` computes the common result; `receiver(ranks, stages)` picks a rank to get all values."""
 
@@ -68,6 +77,7 @@ class Fold(NamedTuple):
 
 FOLDS: Mapping[str, Fold] = {
     "nothing": Fold(),  # a barrier
+    "record": Fold(_fold_records),
     "all": Fold(all),
     "any": Fold(any),
     "alike": Fold(lambda values: all(value is not None and value == values[0] for value in values)),
@@ -82,6 +92,8 @@ def rejection(fold: str, value: Any) -> str | None:
     """Return why `value` is invalid for this fold, or None."""
     if fold not in FOLDS:
         return f"a gather needs a fold of {', '.join(FOLDS)}"
+    if fold == "record" and _fold_records([value]) is None:
+        return "a record needs a fold for each field, and values that suit it"
     if fold == "sum" and not (isinstance(value, dict) and all(map(_is_summable, value.values()))):
         return "a sum needs numbers by their names"
     return None
