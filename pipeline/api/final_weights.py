@@ -7,19 +7,14 @@ import os
 import sys
 import tempfile
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 
-from pipeline.api.initial_weights import as_bytes
-from pipeline.api.job import chief_host
 from pipeline.checkpointing.base_weights import BaseReader, by_reference
-from pipeline.cluster.json_collectives import gather_values
-from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
 from pipeline.models.origins import BASE, Origin
 from pipeline.models.quantised import entry_name, put_scales
@@ -29,6 +24,7 @@ from pipeline.models.tensor_subclasses import flattened, unflattened
 from pipeline.stage.stage import Stage
 from pipeline.stage.state_dict import find_homes
 from pipeline.train.loop.worker import Worker
+from pipeline.train.saving.gather import empty_on_host, gather_weights, run_on_main_pipeline
 
 Weights = dict[str, Tensor]  # by name in the whole model; a tied weight under one of its names
 IS_NONE = "._is_none"  # follows the name of a buffer that is None, in an entry of `Weights` without a meaningful value
@@ -57,15 +53,11 @@ def _copied(weights: Weights, stage: Stage) -> Weights:
 def collect_weights(trainer: Worker, own: Weights, *, on_disk: bool = False, model: object = None) -> Weights | None:
     """Return the whole model's weights on the main rank, and None on the others. All ranks call it, at a sync point.
 
-    The main rank is the lowest live one on the chief's host, else the lowest live one. It receives the weights from the
-    other stages of its pipeline. If it is lost meanwhile, the next one takes over.
-
     Args:
         own: this rank's `stage_weights`, which may be live: the main rank copies them, and the others only send them.
         on_disk: keep what is received in a temporary file, for a model that may not fit into memory.
         model: if it is peft's, its frozen weights that `init` has are not sent; see `LeftOutWeights`.
     """
-    collectives = trainer.collectives
     world = trainer.world
     if is_peft_model(model) and world.num_stages > 1:
         state = by_reference(trainer.stage, {f"model.{name}": tensor for name, tensor in own.items()})
@@ -73,47 +65,24 @@ def collect_weights(trainer: Worker, own: Weights, *, on_disk: bool = False, mod
         for name, tensor in state.items():
             suffix = ORIGIN if name.startswith(BASE) else ""
             own[name.partition(".")[2] + suffix] = tensor
-    chief = chief_host(world)
-    places = world.places
-    while True:
-        live = map(int, collectives.sum_over_all({str(world.rank): 1.0}))
-        main = min(live, key=lambda rank: (places[rank].host != chief, rank))
-        gathered: Weights | None = None
-        if places[main].pipeline == world.pipeline:
-            gathered = _gather(own, world, places[main].stage, on_disk)
-        if not collectives.any_of(gathered is not None):
-            continue  # the main rank was lost
-        if gathered is None:
-            return None
-        return gathered | _copied(own, trainer.stage)
+    allocate = _empty_on_disk if on_disk else empty_on_host
 
+    def gather_on(receiver: int) -> Weights:
+        return dict(gather_weights(own, world, wants=lambda _: world.stage == receiver, allocate=allocate))
 
-def _gather(own: Weights, world: World, receiver: int, on_disk: bool) -> Weights | None:
-    group = world.pipeline_group()
-    if group is None:
-        return own
-    layouts = gather_values({name: [str(tensor.dtype), list(tensor.shape)] for name, tensor in own.items()}, group)
-    if world.stage != receiver:
-        for tensor in own.values():
-            dist.send(as_bytes(tensor), dist.get_global_rank(group, receiver), group=group)
+    received = run_on_main_pipeline(trainer.collectives, gather_on)
+    if received is None:
         return None
-    weights = dict(own)
-    for stage, layout in enumerate(layouts):
-        if stage == receiver:
-            continue
-        for name, (dtype, shape) in layout.items():
-            weights[name] = _empty(shape, getattr(torch, dtype.removeprefix("torch.")), on_disk)
-            dist.recv(as_bytes(weights[name]), dist.get_global_rank(group, stage), group=group)
-    return weights
+    return _copied(own, trainer.stage) | received
 
 
-def _empty(shape: list[int], dtype: torch.dtype, on_disk: bool) -> Tensor:
+def _empty_on_disk(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
     size = math.prod(shape)
-    if on_disk and size:
+    if size:
         with suppress(OSError), tempfile.NamedTemporaryFile(prefix="heturun-weights-") as file:  # else in memory
             os.posix_fallocate(file.fileno(), 0, size * dtype.itemsize)  # a full disk fails here, not with SIGBUS
             return torch.from_file(file.name, shared=True, size=size, dtype=dtype).view(shape)
-    return torch.empty(shape, dtype=dtype)
+    return empty_on_host(shape, dtype)
 
 
 def is_peft_model(model: object) -> bool:
@@ -141,7 +110,7 @@ class LeftOutWeights:
     def read(self, names: Iterable[str]) -> Weights:
         """Return these weights with their scales, in temporary files; raises `UserError` if the source has changed."""
         return {
-            entry_name(name, key): _empty(list(tensor.shape), tensor.dtype, on_disk=True).copy_(tensor)
+            entry_name(name, key): _empty_on_disk(tensor.shape, tensor.dtype).copy_(tensor)
             for name in names
             for key, tensor in self._reader.read(name, self.origins[name])[0].items()
         }

@@ -23,6 +23,7 @@ from pipeline.models.layered import LayeredModel, build_selected
 from pipeline.models.quantised import attached_tensors
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.units import named_state
+from pipeline.models.tensor_access import as_bytes
 from pipeline.models.tensor_subclasses import flattened
 from pipeline.replan.snapshots import frozen_to_be_restored
 from pipeline.replicas.collectives import Collectives
@@ -51,11 +52,6 @@ def share_initial_weights(model: LayeredModel, collectives: Collectives) -> None
         _copy_first(tensors, group, world, skipped_ids=restored_ids)
     if collectives.is_elastic:
         _check_same_constants(source, collectives)
-
-
-def as_bytes(tensor: Tensor) -> Tensor:
-    """Return a tensor's elements as a flat uint8 tensor on the CPU: a view if it is contiguous and there already."""
-    return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
 
 
 def _source_of(model: LayeredModel) -> nn.Module:

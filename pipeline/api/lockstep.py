@@ -25,7 +25,6 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_mode_temporarily
 from typing_extensions import override
 
-from pipeline.api.initial_weights import as_bytes
 from pipeline.cluster.stage_link import StageLink, json_bytes, json_value
 from pipeline.errors import PeerLost, UserError
 from pipeline.models.replay import tape
@@ -34,7 +33,15 @@ from pipeline.models.replay.plan import Plan
 from pipeline.models.replay.released import FORWARD_DEVICE, Released, give_value, release
 from pipeline.models.replay.run import RANDOM, call_hooks
 from pipeline.models.replay.units import named_state
-from pipeline.models.tensor_access import FIRST_ARGUMENT_ONLY, GRAD_FLAGS, METADATA, function_name, leaves, tensors_in
+from pipeline.models.tensor_access import (
+    FIRST_ARGUMENT_ONLY,
+    GRAD_FLAGS,
+    METADATA,
+    as_bytes,
+    function_name,
+    leaves,
+    tensors_in,
+)
 
 _CACHE_UPDATES = ("update", "update_conv_state", "update_recurrent_state")  # methods of transformers' caches
 _CHECKED_ELEMENTS = 1 << 16  # of the largest integer tensor whose values the stages compare at every call

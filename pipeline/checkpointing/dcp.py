@@ -104,7 +104,7 @@ def save(
     ranks = WriterGroup(group)
     directory = Path(directory)
     with ranks.reporting(f"checkpoint {directory}, step {step}"):
-        ranks.each(lambda: _check_finite(tensors, finite))
+        ranks.each(lambda: check_finite(tensors, finite))
         folder = _begin_together(directory, step, writer, ranks)
         try:
             ranks.each(lambda: _check_shared(folder, ranks))
@@ -164,7 +164,7 @@ def write_part(
     directory: Path, tensors: Mapping[str, Tensor], stage: int, *, finite: Collection[str]
 ) -> dict[str, FileChecksum]:
     """Write one stage's host tensors without touching a GPU, and return its files' checksums; raises `UserError`."""
-    _check_finite(tensors, finite)
+    check_finite(tensors, finite)
     return _write_tensors(directory, tensors, stage, per_thread_copy_ahead=0)  # copying ahead opens a CUDA stream
 
 
@@ -346,16 +346,24 @@ def export(
     Raises:
         UserError: the checkpoint is damaged, or the file cannot be written.
     """
-    from safetensors.torch import save_file
-
     weights = read_weights(checkpoint, prefix=prefix, init=init)
     values = read_values(checkpoint)
     if ties is None:
         ties = values.get("ties", {})
+    write_export(weights, path, ties=ties, settings=values.get("settings", {}))
+
+
+def write_export(
+    weights: Mapping[str, Tensor], path: str | Path, *, ties: Mapping[str, str], settings: Mapping[str, Any]
+) -> None:
+    """Write a whole model's host tensors as `export` does, given the run's stored settings; raises `UserError`."""
+    from safetensors.torch import save_file
+
+    tensors = dict(weights)
     for alias, owner in ties.items():
-        weights[alias] = weights[owner].clone()  # safetensors refuses shared memory
+        tensors[alias] = tensors[owner].clone()  # safetensors refuses shared memory
     with atomic_replace(f"--export {path}", Path(path)) as unfinished:
-        save_file(weights, unfinished, metadata=export_metadata(values.get("settings", {})))
+        save_file(tensors, unfinished, metadata=export_metadata(settings))
 
 
 class WriterGroup:
@@ -413,7 +421,7 @@ class WriterGroup:
         return results[0]
 
 
-def _check_finite(tensors: Mapping[str, Tensor], names: Collection[str]) -> None:
+def check_finite(tensors: Mapping[str, Tensor], names: Collection[str]) -> None:
     """Raise `UserError` if one of the named tensors is not finite."""
     for name in names:
         tensor = tensors.get(name)

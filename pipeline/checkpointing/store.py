@@ -286,12 +286,8 @@ class CheckpointStore:
         """Return this pipeline's identity as a writer; raises `UserError` if another job holds the lock."""
         assert self._lock is not None, "only the first stage calls this"
         self.run = self._lock.take(self.run or self._collectives.job)
-        return self.temporary_writer()._replace(run=self.run)
-
-    def temporary_writer(self) -> Writer:
-        """Return the identity for writing into a temporary directory, which belongs to no run."""
         generation, generations = self._collectives.generations()
-        return Writer(self._collectives.job, "", self._collectives.world.pipeline, generation, generations)
+        return Writer(self._collectives.job, self.run, self._collectives.world.pipeline, generation, generations)
 
     def raise_if_failed(self, *other_failures: str, note: str = "") -> None:
         """Raise one `UserError` for a missing last checkpoint and all non-empty `other_failures`, ending in `note`."""

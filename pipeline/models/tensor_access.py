@@ -68,6 +68,11 @@ def placeholder(shape: Sequence[int], dtype: torch.dtype, device: torch.device |
     return torch.full((), value, dtype=dtype, device=device).expand(shape)
 
 
+def as_bytes(tensor: Tensor) -> Tensor:
+    """Return a tensor's elements as a flat uint8 tensor on the CPU: a view if it is contiguous and there already."""
+    return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
+
+
 def set_value(tensor: Tensor, value: Tensor) -> None:
     """Make `value` the memory of `tensor`, as `tensor.data = value` does, but also for meta tensors and wrappers."""
     with torch._C.DisableTorchFunction():

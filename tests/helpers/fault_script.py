@@ -84,10 +84,10 @@ class FaultInjector:
                 os.kill(os.getpid(), signal.SIGSTOP)
             may_write(self_)
 
-        def exporting(self_: Any, batches: int, path: str) -> None:
+        def exporting(self_: Any, receiver: int) -> None:
             if self.hits(self._trainer.world, "exporting"):
                 die()
-            export(self_, batches, path)
+            export(self_, receiver)
 
         collectives.connect, trainer.__init__, trainer._validate = connecting, beginning, validating
         replicas._average, replicas._serve_state, replicas.check_may_write = averaging, giving, writing

@@ -10,7 +10,6 @@ the mean, and so does a pipeline that has no checkpoint of its own because it wa
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
@@ -32,6 +31,7 @@ from pipeline.checkpointing.resume import (
 )
 from pipeline.checkpointing.selection import select_checkpoint
 from pipeline.checkpointing.store import CheckpointStore
+from pipeline.cluster.json_collectives import broadcast_value
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.log import get_logger
 from pipeline.core.startup import startup_phase
@@ -40,7 +40,7 @@ from pipeline.loading.epochs import DataPosition
 from pipeline.models.layered import owner_of
 from pipeline.models.origins import BASE
 from pipeline.replan.snapshots import Contents, Snapshots
-from pipeline.replicas.collectives import Collectives
+from pipeline.replicas.collectives import Collectives, Problem
 from pipeline.replicas.protocol import Replicas
 from pipeline.replicas.static import StaticReplicas
 from pipeline.report.training_log import NullTrainingLog, TrainingLog
@@ -49,6 +49,7 @@ from pipeline.stage.stage import Stage
 from pipeline.train.checks.data import StoredFingerprint, check_resumed_data, note_trained_data, stored_fingerprint
 from pipeline.train.checks.output_paths import rescue_weights
 from pipeline.train.plan import RunPlan, Task, batching_of, sampler_order, untrimmed_size
+from pipeline.train.saving.gather import gather_weights, run_on_main_pipeline
 from pipeline.train.saving.stateful import States, WeightsState, kind_of
 from pipeline.train.saving.stream_state import stream_bookmark
 from pipeline.train.saving.user_optimizer import check_same_optimizer, without_optimizer
@@ -481,66 +482,46 @@ class CheckpointManager:
 
     def export(self, batches: int) -> None:
         """Write the whole model to --export, if that is set. A failure is raised later, by `raise_if_failed`."""
-        path = self._settings.export
-        if self.snapshots is not None:
-            self._export_collected(self.snapshots, batches, path)
-        elif path is not None:
-            self._run_on_writer(batches, lambda: self._export(batches, path))
+        has_path = self._settings.export is not None
+        if self.snapshots is not None:  # under --replan the results belong on the chief's host
+            run_on_main_pipeline(self._collectives, self._export, is_candidate=has_path)
+            # The writer pipeline must not let the hosts delete their snapshots after a failure.
+            failure = Problem(self._export_failure or None)
+            self._export_failure = self._collectives.agree(failure, if_cut_off=failure).text or ""
+        elif has_path:
+            self._run_on_writer(batches, lambda: self._export(0))
 
-    def _weights(self, batches: int) -> Contents:
-        values = {"settings": self._settings.to_values(), "ties": dict(self._task.model.ties)}
-        step = self._plan.step_schedule.updates_after(batches)
-        finite = self._divergence.must_be_finite()
-        return Contents(step, self._stage.model_state(), values, self._replicas.check_may_write, finite)
-
-    def _export(self, batches: int, path: str) -> None:
-        """Collect the stages' weights in a temporary checkpoint, which the first stage converts."""
+    def _export(self, receiver: int) -> None:
+        """Gather the weights on the stage `receiver`, which writes them; called by the stages of one pipeline."""
         from pipeline.checkpointing import dcp
 
-        weights = self._weights(batches)
+        world = self._world
+        is_receiver = world.stage == receiver
+        state = self._stage.model_state()
+        stages = dcp.WriterGroup(world.pipeline_group())
         try:
-            saved = dcp.save(
-                Path(path + ".parts"),
-                weights.step,
-                tensors=weights.tensors,
-                values=weights.values,
-                group=self._world.pipeline_group(),
-                writer=self._store.temporary_writer,
-                ask=weights.ask,
-                finite=weights.finite,
-            )
-        except UserError as error:
-            self._export_failure = f"--export {path}: {error}"
-            return
-        if self._world.stage == 0:
-            self._convert(saved, path)
-
-    def _export_collected(self, snapshots: Snapshots, batches: int, path: str | None) -> None:
-        """Export without a shared disk, on the main rank among those whose command has --export."""
-        votes = self._collectives.sum_over_all({"export": float(path is not None)})
-        if not votes["export"]:
-            return
-        self._run_on_writer(batches, lambda: snapshots.send(self._weights(batches)), last=True)
-        parts_directory = None if path is None else Path(path + ".parts")
-        saved = attempt(lambda: snapshots.collect(parts_directory, keep=1))
-        if isinstance(saved, UserError):
-            self._export_failure = f"--export: {saved}"
-        elif saved is not None and path is not None:
-            self._convert(saved, path)
-
-    def _convert(self, saved: Path, path: str) -> None:
-        from pipeline.checkpointing import dcp
-
-        init = None if self._settings.attempt is None else self._settings.init  # other hosts may have other paths
-        try:
-            dcp.export(saved, path, init=init)
-            write_config(self._config, Path(path))
+            with stages.reporting(f"--export {self._settings.export}"):
+                stages.each(lambda: dcp.check_finite(state, self._divergence.must_be_finite()))
+                received = dict(gather_weights(state, world, wants=lambda _: is_receiver))
+                stages.check_all(self._replicas.check_may_write)
+                failure = None
+                if is_receiver:
+                    failure = attempt(lambda: self._write_export(state, received))
+                broadcast_value(failure, stages.group, source=receiver)  # raises it on all stages
         except UserError as error:
             self._export_failure = str(error)
-            retry = f"from pipeline.checkpointing.dcp import export; export({str(saved)!r}, {path!r})"
-            self._rescue_note = f'all weights are in {saved}; when there is room: python3 -c "{retry}"'
-            return
-        shutil.rmtree(saved.parent)
+
+    def _write_export(self, state: Mapping[str, torch.Tensor], received: Mapping[str, torch.Tensor]) -> None:
+        from pipeline.checkpointing import dcp
+
+        path = self._settings.export
+        assert path is not None
+        tensors = dict(received)
+        for name, tensor in state.items():  # views of the stage's flat buffers, which safetensors refuses
+            tensors[name] = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
+        weights = {name.removeprefix("model."): tensor for name, tensor in tensors.items()}
+        dcp.write_export(weights, path, ties=self._task.model.ties, settings=self._settings.to_values())
+        write_config(self._config, Path(path))
         logger.info("exported %s", path)
 
     def rescue(self) -> None:

@@ -107,34 +107,22 @@ def test_failed_export_saves_the_weights_to_a_fallback_location(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    (tmp_path / "m.safetensors.parts").write_text("in the way")
+
+    def full(*_: object, **__: object) -> None:
+        raise UserError("--export m.safetensors: cannot be written (File too large)")
+
+    monkeypatch.setattr(dcp, "write_export", full)
     with pytest.raises(UserError, match=r"--export .*the weights of stage 0 are in") as failed:
         run_here(tmp_path, export=str(tmp_path / "m.safetensors"), checkpoint=str(tmp_path / "kept"))
     found = re.search(r"are in (\S+model\.safetensors)", str(failed.value))
     assert found is not None
+    assert str(failed.value).count("--export") == 1
     rescued = load_file(found[1])
     folder = dcp.latest(tmp_path / "kept")
     trained = {f"model.{name}": torch.zeros_like(tensor) for name, tensor in rescued.items()}
     dcp.load(folder, trained)
     assert all(torch.equal(tensor, trained[f"model.{name}"]) for name, tensor in rescued.items())
     assert (tmp_path / "out" / "summary.txt").exists(), "everything else is written"
-
-
-def test_failed_merge_keeps_the_parts_and_prints_a_working_retry_command(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    path = tmp_path / "m.safetensors"
-
-    def full(*_: object, **__: object) -> None:
-        raise UserError(f"--export {path}: cannot be written (File too large)")
-
-    with monkeypatch.context() as patched, pytest.raises(UserError) as failed:
-        patched.setattr(dcp, "export", full)
-        run_here(tmp_path, export=str(path))
-    again = re.search(r'when there is room: python3 -c "(.*)"$', str(failed.value))
-    assert again is not None and str(failed.value).count("--export") == 1
-    exec(again[1], {})
-    assert load_file(path)
 
 
 def test_rescued_weights_include_tied_aliases(tmp_path: Path) -> None:
