@@ -50,7 +50,8 @@ from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.sync import BaseSynchroniser, make_synchroniser
 from pipeline.train.checks.output_paths import Output, check_outputs_writable
 from pipeline.train.checks.unequal import check_unequal
-from pipeline.train.lr.large_batch import with_macrobatch
+from pipeline.train.decisions import Decisions
+from pipeline.train.lr.large_batch import macrobatch_accumulation
 from pipeline.train.plan import NO_SLOWDOWNS
 from pipeline.train.profiling.memory_model import named_optimizer_state, num_moments
 from pipeline.train.profiling.sync_memory import sync_footprint
@@ -225,7 +226,7 @@ def build_job(
     pipelines, workers = placement.num_pipelines, max(placement.depths)
     settings.global_batch_size(pipelines)  # one size per pipeline
     with muted():
-        settings = with_macrobatch(settings, pipelines=pipelines)
+        settings = Decisions(settings, by_startup=macrobatch_accumulation(settings, pipelines=pipelines)).settings
     if settings.pipeline == "dp" and workers > 1:
         raise UserError(f"--pipeline dp needs a layout of one stage; {placement.name} has {workers}")
     for pipeline, depth in enumerate(placement.depths):

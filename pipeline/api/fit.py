@@ -39,12 +39,13 @@ from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.released import Released
 from pipeline.models.tensor_subclasses import flattened
-from pipeline.replan.attempt_settings import for_this_attempt
+from pipeline.replan.attempt_settings import attempt_decisions
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.stage.stage import Stage
 from pipeline.train.checks.output_paths import Output, check_outputs_writable
+from pipeline.train.decisions import Decisions
 from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import Task
 from pipeline.train.run import train
@@ -138,7 +139,8 @@ def _join_and_fit(
     optimizer_object = None if isinstance(optimizer, str) else optimizer
     user_optimizer = _user_optimizer(model, optimizer_object, scheduler, resolved)
     world = join_job(resolved)
-    settings = for_this_attempt(resolved.settings, world)
+    decisions = attempt_decisions(resolved.settings, world)
+    settings = decisions.settings
     with logging_rank(world.rank):
         check_start(model, settings, world)
         logger.info(describe_batch(model, settings, world))
@@ -149,7 +151,7 @@ def _join_and_fit(
             task = replace(task, chooses_schedule="pipeline" not in resolved.given)
             return replace(task, train=train, optimizer=user_optimizer, model_files=files.as_tensors)
 
-        result = _fit(model, task_of, settings, world, processing_class=files.processing_class)
+        result = _fit(model, task_of, decisions, world, processing_class=files.processing_class)
     if resolved.flags.keys() & {"dry_run", "measure"}:
         raise SystemExit(0)
     if settings.export is not None:
@@ -160,13 +162,13 @@ def _join_and_fit(
 def _fit(
     model: nn.Module | LayeredModel,
     task_of: Callable[[], Task],
-    settings: Settings,
+    decisions: Decisions,
     world: World,
     *,
     processing_class: Any,
 ) -> Result:
     """Make the task and train it, and leave the module and the random generators in order however that ends."""
-    set_up_device(settings, world)
+    set_up_device(decisions.settings, world)
     module = _module_of(model)
     on_meta = is_on_meta(model)
     with (
@@ -176,7 +178,7 @@ def _fit(
         task = task_of()
         if isinstance(task.model, CutModel):
             cleanup.enter_context(task.model.recipe.cleanup)
-        return _run(model, task, settings, world, reads_init=on_meta, processing_class=processing_class)
+        return _run(model, task, decisions, world, reads_init=on_meta, processing_class=processing_class)
 
 
 def _module_of(model: nn.Module | LayeredModel) -> nn.Module | None:
@@ -227,7 +229,7 @@ def check_start(model: nn.Module | LayeredModel, settings: Settings, world: Worl
 def _run(
     model: nn.Module | LayeredModel,
     task: Task,
-    settings: Settings,
+    decisions: Decisions,
     world: World,
     *,
     reads_init: bool,
@@ -236,10 +238,9 @@ def _run(
     hooks = _FitHooks(model, task, world)
     was_frozen = gc.get_freeze_count() > 0
     try:
-        train_settings = settings
         if reads_init:  # the blocks read the weights themselves
-            train_settings = replace(settings, init=None, init_partial=False)
-        train(train_settings, task, world, hooks=hooks)
+            decisions = decisions.add(init=None, init_partial=False)
+        train(decisions, task, world, hooks=hooks)
     except BaseException:
         hooks.keep_progress()
         raise
@@ -254,7 +255,7 @@ def _run(
     return Result(
         steps=hooks.steps,
         val_losses=hooks.val_losses,
-        settings=replace(settings, microbatches=hooks.microbatches or settings.microbatches),
+        settings=(hooks.decisions or decisions).reported,
         **hooks.evaluated,
         _weights=hooks.all,
         _model=model,
@@ -295,7 +296,7 @@ class _FitHooks(RunHooks):
         self.generation = Generation(model if self.module is None else self.module)
         self.own: Weights = {}
         self.all: Weights | None = None
-        self.microbatches: int | None = None
+        self.decisions: Decisions | None = None  # of the plan; a dry run builds no worker
         self.steps = 0
         self.val_losses: tuple[float, ...] = ()
         self.evaluated: dict[str, Any] = {}  # the fields of `Result` that follow from metrics
@@ -307,7 +308,7 @@ class _FitHooks(RunHooks):
     @override
     def after_load(self, trainer: FitLoop) -> None:
         share_run(trainer)
-        self.microbatches = trainer.settings.microbatches
+        self.decisions = trainer.plan.decisions
         if self.module is not None:
             self.generation = Generation(self.module, trainer)
         if trainer.world.identity.threads and trainer.world.pipeline == 0:

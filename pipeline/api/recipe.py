@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,7 @@ from pipeline import datasets
 from pipeline.api.recipe_loss import task_with_loss, task_with_module
 from pipeline.cluster.world import join_world, report_failures
 from pipeline.models.criterion import Criterion
-from pipeline.replan.attempt_settings import for_this_attempt
+from pipeline.replan.attempt_settings import attempt_decisions
 from pipeline.settings import Settings
 from pipeline.train.emulated import make_emulated
 from pipeline.train.plan import Task
@@ -41,15 +40,16 @@ def run_recipe(
     """
     with report_failures():
         world = join_world(settings.placement, timeout_s=deadline(settings), directory=directory)
-        settings = for_this_attempt(settings, world)
+        decisions = attempt_decisions(settings, world)
+        settings = decisions.settings
         world.select_device(settings.device)
         use_threads(world)
         if settings.emulate:
             max_depth = max(world.placement.depths)
             if not world.placement.is_rectangle:  # all pipelines need the same blocks
-                settings = replace(settings, emulate_blocks=settings.emulate_blocks or max_depth)
-            task = make_emulated(settings, stages=max_depth, pipelines=world.num_pipelines)
-            train(settings, task, world)
+                decisions = decisions.add(emulate_blocks=settings.emulate_blocks or max_depth)
+            task = make_emulated(decisions.settings, stages=max_depth, pipelines=world.num_pipelines)
+            train(decisions, task, world)
             return
         stream_options: dict[str, Any] = {}
         if settings.task == "bert":
@@ -65,7 +65,7 @@ def run_recipe(
         )
         splits = load_data(settings, load)
         if not settings.test_io:
-            train(settings, make_task(settings, splits), world)
+            train(decisions, make_task(settings, splits), world)
         elif world.rank == 0:
             datasets.test_io(
                 splits.train,

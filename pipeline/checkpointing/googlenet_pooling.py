@@ -7,7 +7,6 @@ our PREFIX-symbol.json. A file of ours without that record is from release 1cac1
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 
 from pipeline.checkpointing.export_metadata import GOOGLENET, METADATA, export_metadata
@@ -15,34 +14,29 @@ from pipeline.checkpointing.pretrained import open_source
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.log import get_logger
-from pipeline.models.layered import LayeredModel
 from pipeline.settings import Settings
 
 logger = get_logger(__name__, rank_zero_only=True)
 
 
-def with_trained_pooling(
-    settings: Settings, model: LayeredModel, resume: ResumeState | None
-) -> tuple[Settings, LayeredModel]:
-    """Return settings and model with the pooling of --pooling, else of the checkpoint or of --init.
+def needs_ceil_pooling(settings: Settings, resume: ResumeState | None) -> bool:
+    """Return whether the model's pooling must round up, by --pooling, else by the checkpoint or by --init.
 
     Raises:
         UserError: --init cannot be read.
     """
     if settings.model != GOOGLENET:
-        return settings, model
+        return False
     pooling = settings.pooling
     if pooling is None and resume is not None:
         pooling = resume.settings.get("pooling")
     elif pooling is None and settings.init is not None:
         pooling = _pooling_of_initial(settings.init)
     if pooling != "ceil":
-        return settings, model
-    from pipeline.zoo.mxnet.inception import with_ceil_pooling  # imports torchvision
-
+        return False
     if settings.pooling is None:
         logger.info("these weights were trained with max pooling that rounds up, unlike MXNet's: using --pooling ceil")
-    return replace(settings, pooling=pooling), with_ceil_pooling(model)
+    return True
 
 
 def _pooling_of_initial(path: str) -> str | None:

@@ -46,6 +46,24 @@ def renamed_fields(**current: str) -> Callable[[C], C]:
     return decorate
 
 
+def wrapped_field(old: str, new: str, wrap: Callable[[Any], Any]) -> Callable[[C], C]:
+    """Return a class decorator under which the constructor takes `old=value` for `new=wrap(value)`."""
+
+    def decorate(cls: C) -> C:
+        initialise = vars(cls)["__init__"]
+
+        @wraps(initialise)
+        def call(*args: Any, **keywords: Any) -> None:
+            if old in keywords:
+                keywords[new] = wrap(keywords.pop(old))
+            initialise(*args, **keywords)
+
+        type.__setattr__(cls, "__init__", call)
+        return cls
+
+    return decorate
+
+
 def _alias(name: str) -> property:
     return property(attrgetter(name), lambda self, value: setattr(self, name, value))
 

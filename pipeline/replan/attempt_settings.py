@@ -13,8 +13,6 @@ from __future__ import annotations
 
 import math
 import os
-from dataclasses import replace
-from typing import Any
 
 from pipeline.cluster.world import World
 from pipeline.core.attempt import Attempt, current_attempt
@@ -25,42 +23,46 @@ from pipeline.schedules.config import SPLITTING
 from pipeline.settings import Settings
 from pipeline.sync.config import selecting_option
 from pipeline.sync.registry import ASYNCHRONOUS, REPLANNING
+from pipeline.train.decisions import Decided, Decisions
 from pipeline.train.plan import Task
 
 
-def for_this_attempt(settings: Settings, world: World) -> Settings:
-    """Return the settings of this worker's attempt; unchanged without --replan, or if they are that already.
+def attempt_decisions(settings: Settings, world: World) -> Decisions:
+    """Return the script's settings with what the launcher has decided for this attempt; nothing without --replan.
 
     Raises:
         UserError: the job cannot be planned again, or the layout does not fit it.
     """
     attempt = current_attempt(os.environ)
-    if attempt is None or settings.attempt is not None:
-        return settings
-    return with_attempt(settings, attempt, depths=world.placement.depths)
+    if attempt is None or settings.attempt is not None:  # the latter as in a `Result`, which has them applied
+        return Decisions(settings)
+    return Decisions(settings, by_launcher=decided_by(attempt, settings, depths=world.placement.depths))
 
 
-def with_attempt(settings: Settings, attempt: Attempt, *, depths: tuple[int, ...]) -> Settings:
-    """Return the script's settings as they apply to an attempt on pipelines of these `depths`."""
+def for_this_attempt(settings: Settings, world: World) -> Settings:
+    """Return the options in effect in this attempt before start-up; raises as `attempt_decisions`."""
+    return attempt_decisions(settings, world).settings
+
+
+def decided_by(attempt: Attempt, settings: Settings, *, depths: tuple[int, ...]) -> Decided:
+    """Return the values that an attempt on pipelines of these `depths` gives to the script's options."""
     _check_options(settings)
     if attempt.first_pipelines is None:
-        return replace(settings, attempt=attempt.number)
+        return Decided(attempt=attempt.number)
     pipeline_counts = {len(per_pipeline) for per_pipeline in (attempt.partitions, attempt.microbatches) if per_pipeline}
     if (attempt.depths or depths) != depths or pipeline_counts - {len(depths)}:
         raise UserError(f"--replan: the attempt's layout does not fit the pipelines that started, of {depths} stages")
-    changes = _batches(settings, attempt, _first_batch_sizes(settings, attempt), pipelines=len(depths))
+    decided = _batches(settings, attempt, _first_batch_sizes(settings, attempt), pipelines=len(depths))
     if settings.emulate is not None and attempt.partitions:  # the model stays as it is, whatever the depth
-        changes["emulate_blocks"] = settings.emulate_blocks or sum(attempt.partitions[0])
+        decided["emulate_blocks"] = settings.emulate_blocks or sum(attempt.partitions[0])
     if attempt.resumes and settings.checkpoint is not None and settings.resume in (None, settings.checkpoint):
-        changes["resume"] = ""  # a run that began in another directory finds its own checkpoints by itself
-    return replace(
-        settings,
+        decided["resume"] = ""  # a run that began in another directory finds its own checkpoints by itself
+    return decided | Decided(
         attempt=attempt.number,
         placement=None,
         partition=format_partitions(attempt.partitions) if attempt.partitions else None,
         pipeline=attempt.schedule or settings.pipeline,
         min_replicas=min(settings.min_replicas, len(depths)),
-        **changes,
     )
 
 
@@ -73,7 +75,7 @@ def _first_batch_sizes(settings: Settings, attempt: Attempt) -> tuple[int, ...]:
     return proportional_shares(attempt.global_batch or 0, (1,) * pipelines)
 
 
-def _batches(settings: Settings, attempt: Attempt, first: tuple[int, ...], *, pipelines: int) -> dict[str, Any]:
+def _batches(settings: Settings, attempt: Attempt, first: tuple[int, ...], *, pipelines: int) -> Decided:
     """Return the fields that divide the `first` attempt's batches among the pipelines and into micro-batches."""
     global_batch = sum(first)
     nominal_microbatches = settings.nominal_microbatches or settings.num_microbatches * len(first)

@@ -15,7 +15,6 @@ import secrets
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -35,6 +34,7 @@ from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, UserError, attempt
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
+from pipeline.train.decisions import Decided
 
 if TYPE_CHECKING:
     from pipeline.checkpointing.background import StagingBuffers
@@ -162,8 +162,8 @@ class Snapshots:
         alike: str | None = self._collectives.broadcast_from_zero(unanimous)
         return alike
 
-    def start(self, settings: Settings, collectives: Collectives) -> Settings:
-        """Return the settings of `fit` or a script with what it resumes, and without a --checkpoint that is not shared.
+    def start(self, settings: Settings, collectives: Collectives) -> Decided:
+        """Decide what `fit` or a script resumes, and that it does not save to a --checkpoint that is not shared.
 
         Raises:
             UserError: on all ranks, if the checkpoints cannot be resumed or are of another run.
@@ -171,6 +171,7 @@ class Snapshots:
         self.connect(collectives, settings.checkpoint)
         self.final_directory = Path(settings.checkpoint or Path(settings.out, "checkpoint"))
         snapshot = self._attempt.resumes or self._distribute(settings)
+        decided = Decided()
         if not self.is_shared:
             if settings.checkpoint is not None:
                 rank_zero_logger.warning(
@@ -178,7 +179,7 @@ class Snapshots:
                     "checkpoint; until then the hosts keep snapshots, which a repeated command finds only if it has "
                     "the same --key-file"
                 )
-            settings = replace(settings, checkpoint=None, checkpoint_every=0, resume=None)
+            decided = Decided(checkpoint=None, checkpoint_every=0, resume=None)
         if snapshot is not None:
             if collectives.joined_late:
                 directory = self._store.folder(snapshot)
@@ -187,8 +188,8 @@ class Snapshots:
             is_outdated = collectives.is_leader and self._is_outdated(directory)
             is_outdated = collectives.broadcast_from_zero(is_outdated)
             # An empty --resume stands for the newest checkpoint in --checkpoint.
-            settings = replace(settings, resume="" if is_outdated else str(directory))
-        return settings
+            decided["resume"] = "" if is_outdated else str(directory)
+        return decided
 
     def _is_outdated(self, snapshot: Path) -> bool:
         """Return whether the shared directory has a checkpoint of this run that was written after the snapshot."""

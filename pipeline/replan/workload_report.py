@@ -89,7 +89,7 @@ def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, sp
         layout=layout,
         memory_bytes=tuple(device.nbytes / workers_per_device[device.name] for device in memory.devices),
         strategy=replace(strategy, schedule=layout.schedule, footprint=footprint),
-        samples=settings.global_batch_size(plan.pipelines) if strategy.shared else settings.nominal_batch_size,
+        samples=plan.batch.global_size if strategy.shared else settings.nominal_batch_size,
         first_pipelines=len(settings.nominal_batch_sizes or layout.partitions),
         other_schedule=FLUSHED if _may_change_schedule(settings, task) else "",
         least_samples=least_samples,
@@ -153,10 +153,10 @@ def _layout(plan: RunPlan, blocks: int) -> Layout:
         name = FLUSHED
     else:
         name = "pipedream"
-    batch_sizes = [settings.batch_size_of(pipeline) for pipeline in range(plan.pipelines)]
+    batch_sizes = plan.batch.sizes
     shares = [size // gcd(*batch_sizes) for size in batch_sizes]
     if schedule.splits_batches:
-        shares = [max(1, round(settings.num_microbatches * size / max(batch_sizes))) for size in batch_sizes]
+        shares = [max(1, round(plan.batch.max_microbatches * size / max(batch_sizes))) for size in batch_sizes]
     if settings.synchroniser in ASYNCHRONOUS:  # whose last pipeline takes several batches at once
         shares = [max(1, share * settings.nominal_batch_size // settings.batch_size) for share in shares]
     partitions = tuple(counts if sum(counts) == blocks else (blocks,) for counts in plan.partitions)
@@ -172,5 +172,5 @@ def _may_change_schedule(settings: Settings, task: Task) -> bool:
     is_default = settings.pipeline == "pipedream" and "--pipeline" not in given_flags
     if not is_default or depends_on_batch(task):
         return False
-    flushed_settings = attempt(lambda: replace(settings, pipeline=FLUSHED))  # which checks the other options
+    flushed_settings = attempt(lambda: settings.trying_schedule(FLUSHED))  # which checks the other options
     return not isinstance(flushed_settings, UserError)

@@ -153,6 +153,14 @@ class ScheduleConfig(TrainingConfig):
         size = self.batch_size_of(pipeline) * self.nominal_microbatches
         return size / (self.microbatches_of(pipeline) * sum(self.nominal_batch_sizes))
 
+    def trying_microbatches(self, count: int) -> Self:
+        """Return a candidate with this number of micro-batches, to estimate its time or memory."""
+        return replace(self, microbatches=count)
+
+    def trying_schedule(self, name: str) -> Self:
+        """Return a candidate with this schedule, to estimate its time or memory."""
+        return replace(self, pipeline=name)
+
     def of_pipeline(self, pipeline: int) -> Self:
         """Return the config of a job in which all pipelines have this one's batch size and micro-batches."""
         return self._undivided(self.batch_size_of(pipeline), self.microbatches_of(pipeline))

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.replicas.collectives import StaticCollectives
 from pipeline.settings import Settings
+from pipeline.train.decisions import Decisions
 from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import Task
 from pipeline.train.run_hooks import NO_HOOKS, RunHooks
@@ -17,7 +16,7 @@ from pipeline.train.startup import open_worker
 logger = get_logger(__name__, rank_zero_only=True)
 
 
-def evaluate(settings: Settings, task: Task, world: World, *, hooks: RunHooks = NO_HOOKS) -> None:
+def evaluate(settings: Settings | Decisions, task: Task, world: World, *, hooks: RunHooks = NO_HOOKS) -> None:
     """Validate the weights of --resume, else those of --init, else the model's own, as this rank of `world`.
 
     Every pipeline takes its share of the samples. With --export the weights are also written there.
@@ -27,9 +26,11 @@ def evaluate(settings: Settings, task: Task, world: World, *, hooks: RunHooks = 
     """
     if task.val is None and task.evaluation.test is None:
         raise UserError("evaluation needs validation samples: give a data set that has a validation split")
-    settings = replace(settings, resume=settings.resume_directory, checkpoint=None)  # nothing is written there
+    decisions = Decisions.of(settings)
+    settings = decisions.settings
+    decisions = decisions.add(resume=settings.resume_directory, checkpoint=None)  # nothing is written there
     collectives = StaticCollectives(world)
-    trainer, _ = open_worker(FitLoop, settings, task, collectives, hooks=hooks, trains=False)
+    trainer, _ = open_worker(FitLoop, decisions, task, collectives, hooks=hooks, trains=False)
     trainer.checkpoints.load()
     hooks.after_load(trainer)
     collectives.barrier()

@@ -10,23 +10,25 @@ from pipeline.core.config.base import Config
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.models.criterion import BertPretraining, Classification, Criterion, LogFormat
 from pipeline.settings import Settings, option
+from pipeline.train.decisions import Decided
 from pipeline.train.plan import Task
 
 logger = get_logger(__name__, rank_zero_only=True)
 
 
-def drop_ignored_options(settings: Settings) -> Settings:
-    """Reset the options that are accepted without having an effect, with a warning for each.
+def defaults_of_ignored_options(settings: Settings) -> Decided:
+    """Return the defaults of the options that are accepted without having an effect, with a warning for each.
 
     An outer momentum of 1 or more is kept, with a warning too.
     """
     warning = settings.outer_momentum_warning()
     if warning:
         logger.warning(warning, extra=STDOUT)
+    defaults = {}
     for name, (default, reason) in settings.ignored_options().items():
         logger.warning(f"warning: {option(name)} {getattr(settings, name)} has no effect {reason}", extra=STDOUT)
-        settings = replace(settings, **{name: default})
-    return settings
+        defaults[name] = default
+    return cast(Decided, defaults)
 
 
 def with_log_lines(task: Task, settings: Config) -> Task:

@@ -1,6 +1,6 @@
 """The task to train, and the plan of a run: everything that follows from the settings before training starts.
 
-settings, task ─► partition, ties ─► sampler ─► step schedule ─► pipeline spec ─► deadlock check ─► RunPlan
+decisions, task ─► partition, ties ─► sampler ─► step schedule ─► pipeline spec ─► deadlock check ─► RunPlan
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from pipeline.core.sections import Partitions, Sections
 from pipeline.errors import UserError
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock
 from pipeline.hetero.slowdowns import Slowdowns
-from pipeline.legacy.renamed import renamed_fields, renamed_keywords
+from pipeline.legacy.renamed import renamed_fields, renamed_keywords, wrapped_field
 from pipeline.loading.epochs import START_OF_DATA, DataPosition, StepSchedule
 from pipeline.loading.loader import Samples
 from pipeline.loading.non_iid import InterleavedOrder, shares, whole_batches
@@ -45,7 +45,8 @@ from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.tied_weights import Tie, links_of
 from pipeline.sync import make_synchroniser
 from pipeline.sync.config import ReplicaConfig
-from pipeline.train.choices.sgd_defaults import with_sgd_defaults
+from pipeline.train.choices.sgd_defaults import choose_sgd_defaults
+from pipeline.train.decisions import Decided, Decisions
 from pipeline.train.evaluation.callbacks import handles
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -170,12 +171,59 @@ class Task:
         return lambda outputs: self.criterion(outputs, targets, count)[0]
 
 
+@dataclass(frozen=True, kw_only=True)
+class BatchPlan:
+    """How the global batch is divided among the pipelines, and into micro-batches.
+
+    Attributes:
+        sizes: the samples in a batch of each pipeline.
+        microbatches: the micro-batches in a batch of each pipeline.
+        global_size: the samples of one step of the job, before accumulation.
+        per_step: the batches of that step. Under partial reduce, a relaunch keeps the number of the first attempt.
+        has_own_counts: whether each pipeline was given its number of micro-batches.
+        has_shares: whether the sizes are shares of the global batch, by which the pipelines are weighted.
+    """
+
+    sizes: tuple[int, ...]
+    microbatches: tuple[int, ...]
+    global_size: int
+    per_step: int
+    has_own_counts: bool
+    has_shares: bool
+
+    @staticmethod
+    def of(config: ScheduleConfig, pipelines: int) -> BatchPlan:
+        global_size = config.global_batch_size(pipelines)  # which checks that there is one share per pipeline
+        is_divided_anew = bool(config.batch_sizes and config.nominal_batch_sizes)
+        return BatchPlan(
+            sizes=tuple(config.batch_size_of(pipeline) for pipeline in range(pipelines)),
+            microbatches=tuple(config.microbatches_of(pipeline) for pipeline in range(pipelines)),
+            global_size=global_size,
+            per_step=config.counted_pipelines(pipelines),
+            has_own_counts=bool(config.microbatch_counts),
+            has_shares=config.unequal_batches or is_divided_anew,
+        )
+
+    @property
+    def is_unequal(self) -> bool:
+        """Whether the pipelines' batches differ in size."""
+        return len(set(self.sizes)) > 1
+
+    @property
+    def max_microbatches(self) -> int:
+        return max(self.microbatches)
+
+
+@wrapped_field("settings", "decisions", Decisions)
 @renamed_fields(shape="spec", least="min_samples")
 @dataclass(frozen=True, kw_only=True)
 class RunPlan:
-    """The plan of a run. `counts`, `spec` and `ties` are those of this rank's pipeline; the rest is the same on all."""
+    """All that start-up has decided: the `batch`, the layout (`schedule`, `partitions`), and what to `resume`.
 
-    settings: Settings
+    `counts`, `spec` and `ties` are those of this rank's pipeline; the rest is the same on all.
+    """
+
+    decisions: Decisions
     counts: tuple[int, ...]  # blocks per stage of the model
     schedule: Schedule
     spec: PipelineSpec
@@ -188,6 +236,15 @@ class RunPlan:
     fingerprint: list[Any] | None = None  # of the training data, for checkpoints; only first stages have it
     unequal: Partitions = ()  # the `counts` of each pipeline, unless all are the same
     unequal_ties: tuple[tuple[Tie, ...], ...] = ()  # and their `ties`
+
+    @property
+    def settings(self) -> Settings:
+        """The options in effect; `decisions.asked` has them as they were given."""
+        return self.decisions.settings
+
+    @cached_property
+    def batch(self) -> BatchPlan:
+        return BatchPlan.of(self.settings, self.pipelines)
 
     @property
     def partitions(self) -> Partitions:
@@ -207,7 +264,7 @@ class RunPlan:
         return replace(
             self.spec,
             stages=stages,
-            microbatches=self.settings.microbatches_of(pipeline),
+            microbatches=self.batch.microbatches[pipeline],
             ties=links_of(self.unequal_ties[pipeline]),
             lagged_norm=self.spec.norm and self.settings.lags_norm(stages),
             ordered=self.spec.ordered and stages > 1,
@@ -231,9 +288,23 @@ class RunPlan:
         """Whether clipping depends on the gradient norms of earlier updates, which are then part of the state."""
         return self.spec.lagged_norm and self.settings.clip_grad_norm is not None
 
+    # --- for a loop of the caller's, which says only later what to load and where to save
+
+    def continuing(self, resume: ResumeState, *, microbatches: int | None) -> RunPlan:
+        """Return the plan with a checkpoint's rule for the last batch, and with its `microbatches` unless None."""
+        decisions = self.decisions.add(**stored_batching(self.settings, resume.settings))
+        if microbatches is None:
+            return replace(self, decisions=decisions)
+        spec = replace(self.spec, microbatches=microbatches)
+        return replace(self, decisions=decisions.add(microbatches=microbatches), spec=spec)
+
+    def saving_to(self, directory: str) -> RunPlan:
+        """Return the plan of a save that adds a checkpoint to those in `directory`."""
+        return replace(self, decisions=self.decisions.add(checkpoint=directory, resume=directory))
+
 
 def plan_run(
-    settings: Settings,
+    settings: Settings | Decisions,
     task: Task,
     counts: tuple[int, ...],
     *,
@@ -256,6 +327,8 @@ def plan_run(
         UserError: the settings contradict each other or the data.
         DeadlockError: the programs would wait for each other for ever.
     """
+    decisions = Decisions.of(settings)
+    settings = decisions.settings
     position = START_OF_DATA if resume is None else resume.position
     if len(set(unequal)) <= 1:
         unequal = ()
@@ -263,7 +336,8 @@ def plan_run(
     if not settings.evaluate:
         check_stream(settings, task.train)
         deepest = max(map(len, (counts, *unequal)))
-        settings = _completed(settings, resume, pipelines=pipelines, stages=deepest, elastic=elastic)
+        decisions = _completed(decisions, resume, pipelines=pipelines, stages=deepest, elastic=elastic)
+        settings = decisions.settings
     stages = settings.stage_placement(len(counts) // settings.num_stages_per_worker)
     with GENERATOR_LOCK:  # building blocks to inspect them draws random numbers
         ties = ties_of(task.model, counts, stages_per_worker=stages.stages_per_worker, v_shaped=stages.v_shaped)
@@ -272,7 +346,11 @@ def plan_run(
     sampler = _first_sampler(settings, task, position, pipelines=pipelines, min_samples=min_samples)
     schedule = schedule_of(settings.pipeline)
     step_schedule = _step_schedule(settings, sampler, task, resume=resume, syncs_at_epoch_end=elastic)
-    settings, step_schedule = _with_length_in_steps(settings, step_schedule, endless=sampler.size == ENDLESS)
+    epochs = _epochs_for_steps(settings, step_schedule, endless=sampler.size == ENDLESS)
+    if epochs is not None:
+        decisions = decisions.add(epochs=epochs, steps_set_length=True)
+        settings = decisions.settings
+        step_schedule = replace(step_schedule, epochs=epochs)
     if elastic and _runs_across_epochs(settings, step_schedule, schedule, stages=len(counts)):
         step_schedule = replace(step_schedule, syncs_at_epoch_end=False)
     check_data_partition(settings, task, elastic=elastic)
@@ -280,7 +358,7 @@ def plan_run(
     spec = replace(spec, microbatches=settings.microbatches_of(pipeline), by_section=bool(unequal))
     _warn_of_barrier(schedule, spec)
     plan = RunPlan(
-        settings=settings,
+        decisions=decisions,
         counts=counts,
         schedule=schedule,
         spec=spec,
@@ -297,17 +375,20 @@ def plan_run(
 
 
 def _completed(
-    settings: Settings, resume: ResumeState | None, *, pipelines: int, stages: int, elastic: bool
-) -> Settings:
-    """Return the settings with the defaults that follow from the synchroniser and the resumed run."""
+    decisions: Decisions, resume: ResumeState | None, *, pipelines: int, stages: int, elastic: bool
+) -> Decisions:
+    """Add the defaults that follow from the synchroniser and the resumed run."""
+    settings = decisions.settings
     stored = {} if resume is None else resume.settings
-    settings = with_sgd_defaults(settings, pipelines=pipelines, synchronised=elastic, stored=stored)
-    settings = _with_stored_norm_rule(settings, stored)
-    settings = with_stored_batching(settings, stored)
-    warning = staleness_warning(settings, settings, stages=stages)
+    decided = choose_sgd_defaults(settings, pipelines=pipelines, synchronised=elastic, stored=stored)
+    if settings.norm_rule is None and stored.get("norm_rule") == "exact":
+        decided["norm_rule"] = "exact"
+    decided |= stored_batching(settings, stored)
+    decisions = decisions.add(**decided)
+    warning = staleness_warning(decisions.settings, decisions.settings, stages=stages)
     if warning:
         logger.warning(warning, extra=STDOUT)
-    return settings
+    return decisions
 
 
 def _first_sampler(
@@ -330,28 +411,22 @@ def _first_sampler(
     return sampler
 
 
-def _with_stored_norm_rule(settings: Settings, stored: Mapping[str, Any]) -> Settings:
-    """Keep the exact rule of a resumed run, unless --norm-rule is given."""
-    if settings.norm_rule is None and stored.get("norm_rule") == "exact":
-        return replace(settings, norm_rule="exact")
-    return settings
-
-
-def with_stored_batching(settings: Settings, stored: Mapping[str, Any]) -> Settings:
-    """Keep a resumed run's rule for the last batch of an epoch, which decides the numbers of its steps."""
+def stored_batching(settings: Settings, stored: Mapping[str, Any]) -> Decided:
+    """Return a resumed run's rule for the last batch of an epoch, which decides the numbers of its steps."""
+    decided = Decided()
+    if "every_sample" in stored:
+        decided["every_sample"] = stored["every_sample"]
     if settings.attempt is not None and stored.get("attempt") is not None and settings.nominal_batch_sizes:
         # The stored count is used because the default count changes with the layout.
         stored_total = (stored_microbatches(stored) or 1) * len(settings.nominal_batch_sizes)
-        settings = replace(settings, nominal_microbatches=stored["nominal_microbatches"] or stored_total)
-    return replace(settings, every_sample=stored.get("every_sample", settings.every_sample))
+        decided["nominal_microbatches"] = stored["nominal_microbatches"] or stored_total
+    return decided
 
 
-def _with_length_in_steps(
-    settings: Settings, schedule: StepSchedule, *, endless: bool
-) -> tuple[Settings, StepSchedule]:
-    """Give the run as many epochs as --max-steps needs, if that is its length. An `endless` stream has no other."""
+def _epochs_for_steps(settings: Settings, schedule: StepSchedule, *, endless: bool) -> int | None:
+    """Return the epochs that --max-steps needs, if that is the run's length. An `endless` stream has no other."""
     if settings.max_steps is None or not (settings.steps_set_length or (endless and settings.task == FIT)):
-        return settings, schedule
+        return None
     warmup = settings.warmup_updates(schedule.updates_per_epoch)
     if warmup > settings.max_steps and not settings.warmup_ratio:
         logger.warning(
@@ -360,8 +435,7 @@ def _with_length_in_steps(
             extra=STDOUT,
         )
     updates = settings.max_steps - schedule.shift
-    epochs = max(1, math.ceil(updates / schedule.updates_per_epoch))
-    return replace(settings, epochs=epochs, steps_set_length=True), replace(schedule, epochs=epochs)
+    return max(1, math.ceil(updates / schedule.updates_per_epoch))
 
 
 def _warn_of_barrier(schedule: Schedule, spec: PipelineSpec) -> None:

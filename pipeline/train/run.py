@@ -27,6 +27,7 @@ from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.loading.loader import Samples
 from pipeline.loading.seeding import TRAIN, VALIDATION, SeededSamples, seeded_for_sample
 from pipeline.placement import Place
+from pipeline.replan.attempt_settings import attempt_decisions
 from pipeline.replan.job_identity import identify_task
 from pipeline.replan.snapshots import Snapshots, snapshots_for
 from pipeline.replicas.collectives import Collectives, StaticCollectives
@@ -35,6 +36,7 @@ from pipeline.report.summary import RankReport, write_reports
 from pipeline.settings import Settings
 from pipeline.stage.rng import python_and_numpy_states
 from pipeline.train.checks.preflight import check_weights
+from pipeline.train.decisions import Decisions
 from pipeline.train.evaluate import evaluate
 from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.loop.watchdog import ending_if_hung
@@ -58,32 +60,37 @@ rank_zero_logger = get_logger(__name__, rank_zero_only=True)
 DEFAULT_TIMEOUT_S = 300.0
 
 
-def train(settings: Settings, task: Task, world: World, *, hooks: RunHooks = NO_HOOKS) -> None:
+def train(settings: Settings | Decisions, task: Task, world: World, *, hooks: RunHooks = NO_HOOKS) -> None:
     """Train `task` as this rank of `world`; rank 0 prints the summary and writes the plots.
 
     With --dry-run, --evaluate or --measure, do that instead. Under `heturun --launcher threads` this one process runs
     all ranks.
+
+    Args:
+        settings: the options, or their `attempt_decisions` if the caller has added some.
 
     Raises:
         UserError: the settings, layout, model and data do not fit together.
         PeerLost: another rank went away.
         Preempted: a `SystemExit`; the run has saved to --checkpoint after SIGTERM or SIGUSR1.
     """
-    identify_task(settings, partial(with_seeded_samples, task, settings.seed), world)
+    decisions = settings if isinstance(settings, Decisions) else attempt_decisions(settings, world)
+    identify_task(decisions.settings, partial(with_seeded_samples, task, settings.seed), world)
     if hooks.writes_export:
-        settings = replace(settings, export=None)
-    settings, task = prepare_run(settings, task, world)
+        decisions = decisions.add(export=None)
+    decisions, task = prepare_run(decisions, task, world)
+    settings = decisions.settings
     with logging_rank(world.rank):
         if settings.dry_run:
             if world.rank == 0:
-                dry_run(settings, task, world)
+                dry_run(decisions, task, world)
             return
         task = with_seeded_samples(task, settings.seed)
         if world.identity.threads and (settings.evaluate or settings.measure):
             mode = "--evaluate" if settings.evaluate else "heturun profile"
             raise UserError(f"{mode} with --launcher threads: workers there only train; give --launcher local")
         if settings.evaluate:
-            evaluate(settings, task, world, hooks=hooks)
+            evaluate(decisions, task, world, hooks=hooks)
             return
         if settings.measure:
             check_weights(settings, task)
@@ -92,12 +99,12 @@ def train(settings: Settings, task: Task, world: World, *, hooks: RunHooks = NO_
         snapshots = snapshots_for(settings)
         if snapshots is None and world.identity.threads:
             with _catching_signals(settings, world):
-                run_threads(settings, task, world, partial(train_rank, hooks=hooks))
+                run_threads(settings, task, world, partial(train_rank, decisions, hooks=hooks))
         else:
-            settings, collectives = join_replicas(settings, world)
-            settings = replace(settings, snapshot_every=None if snapshots is None else snapshots.interval)
-            with _catching_signals(settings, world):
-                train_rank(settings, task, collectives, hooks=hooks, snapshots=snapshots)
+            decisions, collectives = join_replicas(decisions, world)
+            decisions = decisions.add(snapshot_every=None if snapshots is None else snapshots.interval)
+            with _catching_signals(decisions.settings, world):
+                train_rank(decisions, task, collectives, hooks=hooks, snapshots=snapshots)
 
 
 def _catching_signals(settings: Settings, world: World) -> AbstractContextManager[None]:
@@ -124,7 +131,7 @@ def _closing_if_preempted(trainer: FitLoop) -> Iterator[None]:
 
 
 def train_rank(
-    settings: Settings,
+    decisions: Decisions,
     task: Task,
     collectives: Collectives,
     transport: Transport | None = None,
@@ -134,7 +141,7 @@ def train_rank(
 ) -> None:
     """Plan the run, build the trainer, train and write the results, over `transport` or that of --backend."""
     world = collectives.world
-    trainer, machine = open_worker(FitLoop, settings, task, collectives, transport, hooks=hooks, snapshots=snapshots)
+    trainer, machine = open_worker(FitLoop, decisions, task, collectives, transport, hooks=hooks, snapshots=snapshots)
     checkpoints = trainer.checkpoints
     trace_failure = ""
     summary_failure = ""
@@ -151,7 +158,7 @@ def train_rank(
         with machine.until_preempted(), trainer.interrupts.watching():
             trainer.run()
         warn_if_slowdown_unused(
-            trainer.slowdowns, world.places, perf_counter() - started, f"--hetero {settings.hetero}"
+            trainer.slowdowns, world.places, perf_counter() - started, f"--hetero {trainer.settings.hetero}"
         )
         if not trainer.job_ended:
             with suppress(Fenced):  # declared lost so late that the job has ended without this pipeline
@@ -193,7 +200,7 @@ def write_trace(trainer: Worker) -> str:
         clock = HostClock() if control is None else control.host_clock()
     except ConnectionError:  # the launcher is gone, so the host's offset is unknown
         clock = HostClock()
-    is_unequal = bool(trainer.plan.unequal) or len(set(trainer.settings.microbatch_counts or ())) > 1
+    is_unequal = bool(trainer.plan.unequal) or len(set(trainer.plan.batch.microbatches)) > 1
     try:
         write_recording(directory, Recording(trainer.report(), clock, trainer.settings.to_values(), is_unequal))
     except UserError as error:

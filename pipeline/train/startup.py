@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import torch
 
-from pipeline.checkpointing.googlenet_pooling import with_trained_pooling
+from pipeline.checkpointing.googlenet_pooling import needs_ceil_pooling
 from pipeline.checkpointing.resume import ResumeState, checkpoint_partition
 from pipeline.cluster.devices import configure_cuda
 from pipeline.cluster.malloc_tuning import give_back_freed_memory, keep_freed_memory, keep_large_blocks
@@ -34,7 +34,7 @@ from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.run import count_data_tensors
 from pipeline.models.shared import with_all_ties
 from pipeline.placement import depths_text
-from pipeline.replan.attempt_settings import check_task, for_this_attempt
+from pipeline.replan.attempt_settings import check_task
 from pipeline.replan.snapshots import Snapshots
 from pipeline.replan.workload_report import report_workload
 from pipeline.replicas.collectives import Collectives, StaticCollectives
@@ -54,12 +54,13 @@ from pipeline.train.checks.preflight import check_weights
 from pipeline.train.checks.stages import check_stages
 from pipeline.train.checks.unequal import check_unequal
 from pipeline.train.choices.chunked_loss import choose_chunked_loss, chunk_loss_if_short
-from pipeline.train.choices.microbatches import with_microbatches
+from pipeline.train.choices.microbatches import choose_microbatches
 from pipeline.train.choices.partitioning import choose_partitions, resolve_partitions
-from pipeline.train.choices.schedule import with_schedule
-from pipeline.train.legacy_arguments import drop_ignored_options, with_log_lines
+from pipeline.train.choices.schedule import choose_schedule
+from pipeline.train.decisions import Decisions
+from pipeline.train.legacy_arguments import defaults_of_ignored_options, with_log_lines
 from pipeline.train.loop.worker import Worker
-from pipeline.train.lr.large_batch import describe_large_batch, with_macrobatch
+from pipeline.train.lr.large_batch import describe_large_batch, macrobatch_accumulation
 from pipeline.train.lr.schedules import muon_matrices, with_scaled_lr
 from pipeline.train.plan import NO_SLOWDOWNS, RunPlan, Task, plan_run, untrimmed_size, with_launch_order
 from pipeline.train.profiling.memory_check import check_memory, log_memory_estimate
@@ -79,8 +80,10 @@ rank_zero_logger = get_logger(__name__, rank_zero_only=True)
 W = TypeVar("W", bound=Worker)
 
 
-def prepare_run(settings: Settings, task: Task, world: World) -> tuple[Settings, Task]:
-    """Set up this process's logging, device and memory, check the layout, and complete the settings and the task."""
+def prepare_run(decisions: Decisions, task: Task, world: World) -> tuple[Decisions, Task]:
+    """Set up this process's logging, device and memory, check the layout, and decide what needs no other rank."""
+    decisions = Decisions.of(decisions)
+    settings = decisions.settings
     set_log_level(settings.log_level)
     set_up_device(settings, world)
     if layer_classes() and any(any(quantised_layers(block)) for block in task.model.skeletons):
@@ -88,34 +91,34 @@ def prepare_run(settings: Settings, task: Task, world: World) -> tuple[Settings,
     else:
         keep_freed_memory()
     atexit.register(gc.freeze)  # else the last garbage collection delays the exit by seconds
-    settings = for_this_attempt(settings, world)
     check_task(settings, task, world)
     check_layout(settings, world)
     check_synchroniser(settings, task.optimizer)
     check_installed(settings.report_to or ())
     with logging_rank(world.rank):
         task = with_log_lines(task, settings)
-        settings = drop_ignored_options(settings)
+        decisions = decisions.add(**defaults_of_ignored_options(settings))
         choose_chunked_loss(settings, task.model)
         if resumes_own_checkpoint(os.environ, settings.checkpoint, settings.resume):
-            settings = replace(settings, resume="")
-        settings = with_macrobatch(settings, pipelines=world.num_pipelines)
+            decisions = decisions.add(resume="")
+        decisions = decisions.add(**macrobatch_accumulation(settings, pipelines=world.num_pipelines))
         task = replace(task, model=with_all_ties(task.model))
-    return settings, task
+    return decisions, task
 
 
-def join_replicas(settings: Settings, world: World) -> tuple[Settings, Collectives]:
-    """Return the settings with the least number of replicas, and the collectives of this rank's process."""
+def join_replicas(decisions: Decisions, world: World) -> tuple[Decisions, Collectives]:
+    """Decide the least number of replicas, and make the collectives of this rank's process."""
+    settings = decisions.settings
     if settings.elastic and not is_elastic(settings.synchroniser):  # it cannot lose a replica
-        settings = replace(settings, min_replicas=world.num_pipelines)
+        decisions = decisions.add(min_replicas=world.num_pipelines)
     if settings.is_elastic_on(world.num_pipelines):
-        return settings, ElasticCollectives(world, settings)
-    return settings, StaticCollectives(world)
+        return decisions, ElasticCollectives(world, decisions.settings)
+    return decisions, StaticCollectives(world)
 
 
 def open_worker(
     kind: type[W],
-    settings: Settings,
+    decisions: Decisions,
     task: Task,
     collectives: Collectives,
     transport: Transport | None = None,
@@ -129,6 +132,7 @@ def open_worker(
     Also return the simulated machine of --hetero that it runs on. `trains` is False for a run that only evaluates.
     """
     world = collectives.world
+    settings = decisions.settings
     slowdowns = NO_SLOWDOWNS
     if trains and settings.hetero:
         slowdowns = read_profile(settings.hetero)
@@ -140,8 +144,8 @@ def open_worker(
     machine.come_back()
 
     if snapshots is not None:
-        settings = snapshots.start(settings, collectives)
-    plan, task = plan_and_check(settings, task, collectives, trains=trains)
+        decisions = decisions.add(**snapshots.start(settings, collectives))
+    plan, task = plan_and_check(decisions, task, collectives, trains=trains)
     hooks.before_build(collectives)
     world.barrier("preparing the model")
 
@@ -174,13 +178,14 @@ def open_transport(plan: RunPlan, world: World) -> Transport:
 
 
 def plan_and_check(
-    settings: Settings, task: Task, collectives: Collectives, *, trains: bool = True
+    decisions: Decisions, task: Task, collectives: Collectives, *, trains: bool = True
 ) -> tuple[RunPlan, Task]:
     """Plan the run and connect to the other ranks; check the memory, the data and the output paths.
 
     A run that only evaluates skips what concerns the training set, the backward pass and the optimiser.
     """
     world = collectives.world
+    settings = decisions.settings
     if settings.requires_encryption:
         check_encryption(settings, collectives)
     fingerprint = None
@@ -188,7 +193,7 @@ def plan_and_check(
         fingerprint = stored_fingerprint(task.train, untrimmed_size(task.train))
     resume = broadcast_resume_state(settings, collectives, task=task if trains else None, fingerprint=fingerprint)
     memory = MemoryModel(task, world)
-    plan, task, profile = _decide_plan(settings, task, world, memory, collectives, resume=resume, trains=trains)
+    plan, task, profile = _decide_plan(decisions, task, world, memory, collectives, resume=resume, trains=trains)
     if trains:
         rank_zero_logger.info(describe_run(plan, world))
         _log_muon(settings, task)
@@ -209,16 +214,17 @@ def plan_and_check(
     return replace(plan, fingerprint=fingerprint), task
 
 
-def dry_run(settings: Settings, task: Task, world: World) -> None:
+def dry_run(decisions: Decisions, task: Task, world: World) -> None:
     """Log the plan of the run and its memory estimate, without contacting other ranks or writing a file."""
+    settings = decisions.settings
     elsewhere = "HETURUN_ELSEWHERE" in os.environ
     check_weights(settings, task, pipelines=world.num_pipelines, elsewhere=elsewhere)
     if not elsewhere:
         warn_of_emulated_bfloat16(task, settings.amp, world, None)
     if settings.profile and not Path(settings.profile).exists():
-        settings = replace(settings, profile=None)
+        decisions = decisions.add(profile=None)
     memory = MemoryModel(task, world, elsewhere=elsewhere)
-    plan, task, profile = _decide_plan(settings, task, world, memory, None, elsewhere=elsewhere)
+    plan, task, profile = _decide_plan(decisions, task, world, memory, None, elsewhere=elsewhere)
     logger.info(describe_run(plan, world))
     _log_muon(settings, task)
     check_stages(plan, task, None)
@@ -226,7 +232,7 @@ def dry_run(settings: Settings, task: Task, world: World) -> None:
 
 
 def _decide_plan(
-    settings: Settings,
+    decisions: Decisions,
     task: Task,
     world: World,
     memory: MemoryModel,
@@ -242,6 +248,7 @@ def _decide_plan(
         collectives: None in a dry run, where this rank decides alone.
         elsewhere: the dry run is for other hosts, whose devices cannot be seen from here.
     """
+    settings = decisions.settings
     resumed_settings: Mapping[str, Any] = {}
     if resume is not None:
         resumed_settings = resume.settings
@@ -251,28 +258,30 @@ def _decide_plan(
 
     if trains:
         chunk_loss_if_short(settings, memory, collectives)
-    settings = with_microbatches(settings, memory, collectives, resumed_settings)
-    profile = ProfileCache(settings, task, world.device)
+    if settings.chooses_microbatches:
+        decisions = decisions.add(microbatches=choose_microbatches(settings, memory, collectives, resumed_settings))
+    profile = ProfileCache(decisions.settings, task, world.device)
     if collectives is None and not elsewhere:
         profile.devices.look_at_host(world)
 
-    # The schedule and the partitions follow the very checkpoint that the ranks have agreed on.
-    layout_settings = settings if resume is None else replace(settings, resume=resume.folder)
     if trains:
-        layout_settings = with_schedule(layout_settings, memory, collectives, profile=profile)
-    settings = replace(settings, pipeline=layout_settings.pipeline)
+        schedule = choose_schedule(decisions.settings, memory, collectives, profile=profile, resume=resume)
+        decisions = decisions.add(pipeline=schedule)
+    settings = decisions.settings
     if collectives is None:
         elastic = settings.is_elastic_on(world.num_pipelines)
-        partitions = choose_partitions(layout_settings, task, world, profile=profile, memory=memory)
+        partitions = choose_partitions(settings, task, world, profile=profile, memory=memory)
     else:
         elastic = collectives.is_elastic
-        partitions = resolve_partitions(layout_settings, task, collectives, profile=profile, memory=memory)
-        settings, model = with_trained_pooling(settings, task.model, resume)
-        if model is not task.model:
-            task = replace(task, model=model)
+        partitions = resolve_partitions(settings, task, collectives, profile=profile, memory=memory, resume=resume)
+        if needs_ceil_pooling(settings, resume):
+            from pipeline.zoo.mxnet.inception import with_ceil_pooling  # imports torchvision
+
+            decisions = decisions.add(pooling="ceil")
+            task = replace(task, model=with_ceil_pooling(task.model))
 
     plan = plan_run(
-        settings,
+        decisions,
         task,
         partitions[world.pipeline],
         pipelines=world.num_pipelines,
@@ -345,7 +354,7 @@ def describe_run(plan: RunPlan, world: World) -> str:
         f"schedule {plan.schedule.name}",
         f"blocks per stage {format_partitions(plan.partitions)}",
     ]
-    if plan.settings.microbatch_counts:
+    if plan.batch.has_own_counts:
         parts.append(f"{plan.settings.microbatches_text} micro-batches in batches of {plan.settings.batch_size_text}")
     elif spec.microbatches > 1:
         parts.append(f"{spec.microbatches} micro-batches a batch")

@@ -23,7 +23,7 @@ from pipeline.train.plan import Task
 from pipeline.transport.local import local_transports
 from pipeline.transport.protocol import Transport
 
-TrainRank = Callable[[Settings, Task, Collectives, Transport], None]
+TrainRank = Callable[[Task, Collectives, Transport], None]
 
 CAUSE_S = 5.0  # how long to wait for the root cause after a secondary error
 
@@ -55,7 +55,7 @@ def run_threads(settings: Settings, task: Task, world: World, train_rank: TrainR
         if worlds[rank].device.type == "cuda":  # every thread has its own current device
             torch.cuda.set_device(worlds[rank].device)
         with logging_rank(rank):
-            train_rank(settings, task, ElasticCollectives(worlds[rank], settings), transports[rank])
+            train_rank(task, ElasticCollectives(worlds[rank], settings), transports[rank])
 
     run_in_threads([partial(work, rank) for rank in range(placement.size)])
 

@@ -11,7 +11,7 @@ from safetensors.torch import load_file, save_file
 from torch.nn import functional as F
 
 from pipeline.checkpointing.directory import VALUES_FILE, find_latest
-from pipeline.checkpointing.googlenet_pooling import with_trained_pooling
+from pipeline.checkpointing.googlenet_pooling import needs_ceil_pooling
 from pipeline.checkpointing.manifest import from_text, to_text
 from pipeline.checkpointing.pretrained import check_initial_weights, open_source
 from pipeline.cluster.world import join_world
@@ -109,7 +109,8 @@ def settings(folder, **values):
 
 
 def pooling_of(path, **values):
-    return with_trained_pooling(settings(path.parent, init=str(path), **values), task().model, None)[0].pooling
+    options = settings(path.parent, init=str(path), **values)
+    return "ceil" if needs_ceil_pooling(options, None) else options.pooling
 
 
 def test_params_use_the_pooling_recorded_in_their_symbol_file(tmp_path):

@@ -24,6 +24,7 @@ from pipeline.settings import Settings
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.train.choices.layout_costs import strategy_of
 from pipeline.train.choices.partitioning import static_partition
+from pipeline.train.decisions import Decisions
 from pipeline.train.plan import Task, microbatch_size
 from pipeline.train.profiling.memory_model import MemoryModel, separate_pipelines
 
@@ -37,18 +38,17 @@ MAX_PER_STAGE = 4  # micro-batches that are worth having for a smaller bubble (H
 Choice = tuple[int, str]  # a count, and the reason for it
 
 
-def with_microbatches(
+def choose_microbatches(
     settings: Settings, memory: MemoryModel, collectives: Collectives | None, stored: Mapping[str, Any]
-) -> Settings:
-    """Return the settings with the count that the leader chooses. All ranks call it; a dry run has no `collectives`.
+) -> int:
+    """Return the count that the leader chooses. All ranks call it; a dry run has no `collectives`.
 
     Args:
         stored: the settings of the checkpoint that the run resumes, or {}.
     """
-    if not settings.chooses_microbatches:
-        return settings
     workers = max(memory.world.placement.depths)
     kept = _kept_size(settings, stored, workers=workers)
+    count: int
     if kept is None:
         count, reason = memory.ask_leader(collectives, lambda: _choose(settings, memory))
     else:
@@ -56,18 +56,25 @@ def with_microbatches(
     schedule_of(settings.pipeline).check_microbatches(count, workers=workers)
     plural = "es" if count > 1 else ""
     logger.info(f"{count} micro-batch{plural} a batch, {reason}; --microbatches sets another number")
-    return replace(settings, microbatches=count)
+    return count
+
+
+def kept_microbatches(decisions: Decisions, stored: Mapping[str, Any], *, workers: int) -> int | None:
+    """Return the count of a checkpoint's `stored` settings; None if one is given, or this run cannot use it."""
+    settings = decisions.before_startup
+    if not settings.chooses_microbatches:
+        return None
+    kept = _kept(settings, stored, workers=workers)
+    if kept is None:
+        return None
+    count, _ = kept
+    return count
 
 
 def with_stored_microbatches(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Settings:
     """Return the settings with the count of a checkpoint's `stored` ones, unless one is given."""
-    if not settings.chooses_microbatches:
-        return settings
-    kept = _kept(settings, stored, workers=workers)
-    if kept is None:
-        return settings
-    count, _ = kept
-    return replace(settings, microbatches=count)
+    count = kept_microbatches(Decisions(settings), stored, workers=workers)
+    return settings if count is None else replace(settings, microbatches=count)
 
 
 def _kept(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Choice | None:
@@ -141,7 +148,7 @@ def _for_memory(settings: Settings, memory: MemoryModel, fewest: int) -> int:
     usual = max(fewest, min(most, settings.num_microbatches))
 
     def load(count: int) -> float:
-        trial = replace(settings, microbatches=count)
+        trial = settings.trying_microbatches(count)
         return max(memory.load(trial, counts, pipeline) or 0.0 for pipeline, counts in partitions.items())
 
     if most == fewest or not load(most):
@@ -202,7 +209,7 @@ def _of_profile(settings: Settings, count: int) -> Choice | None:
     for candidate in (count, settings.num_microbatches, settings.batch_size // size):
         if not 0 < candidate <= settings.smallest_batch_size:
             continue
-        if microbatch_size(replace(settings, microbatches=candidate)) != size:
+        if microbatch_size(settings.trying_microbatches(candidate)) != size:
             continue
         if candidate == count:
             return None

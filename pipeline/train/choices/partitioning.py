@@ -7,7 +7,7 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
-from pipeline.checkpointing.resume import checkpoint_partition
+from pipeline.checkpointing.resume import ResumeState, checkpoint_partition
 from pipeline.checkpointing.store import check_empty
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, muted
@@ -46,7 +46,13 @@ BALANCED_BY = (  # the settings on which a balanced partition depends
 
 
 def resolve_partitions(
-    settings: Settings, task: Task, collectives: Collectives, *, profile: ProfileCache, memory: MemoryModel
+    settings: Settings,
+    task: Task,
+    collectives: Collectives,
+    *,
+    profile: ProfileCache,
+    memory: MemoryModel,
+    resume: ResumeState | None = None,
 ) -> Partitions:
     """Return each pipeline's blocks per stage, the same on all ranks. If costs are needed, the leader measures them.
 
@@ -54,7 +60,7 @@ def resolve_partitions(
         UserError: on all ranks, if the leader finds that the run cannot start.
     """
     world = collectives.world
-    choose = partial(choose_partitions, settings, task, world, profile=profile, memory=memory)
+    choose = partial(choose_partitions, settings, task, world, profile=profile, memory=memory, resume=resume)
     if all(static_partition(settings, task, world, pipeline) for pipeline in separate_pipelines(settings, world)):
         return choose()
 
@@ -68,14 +74,22 @@ def resolve_partitions(
 
 
 def choose_partitions(
-    settings: Settings, task: Task, world: World, *, profile: ProfileCache, memory: MemoryModel
+    settings: Settings,
+    task: Task,
+    world: World,
+    *,
+    profile: ProfileCache,
+    memory: MemoryModel,
+    resume: ResumeState | None = None,
 ) -> Partitions:
     """Return each pipeline's blocks per stage, without asking other ranks."""
     partitions = []
     for pipeline in separate_pipelines(settings, world):
         counts = static_partition(settings, task, world, pipeline)
         if not counts:
-            counts = balanced_partition(settings, task, world, profile=profile, memory=memory, pipeline=pipeline)
+            counts = balanced_partition(
+                settings, task, world, profile=profile, memory=memory, pipeline=pipeline, resume=resume
+            )
         partitions.append(counts)
     if len(partitions) == 1:  # all pipelines share it
         partitions *= world.num_pipelines
@@ -139,6 +153,7 @@ def balanced_partition(
     profile: ProfileCache,
     memory: MemoryModel,
     pipeline: int | None = None,
+    resume: ResumeState | None = None,
 ) -> tuple[int, ...]:
     """Balance the stages by --profile, which is written if it is missing, or by a quick measurement; log the table.
 
@@ -149,7 +164,7 @@ def balanced_partition(
     """
     _write_missing_profile(settings, task, world, profile)
     whose = "" if pipeline is None else f" of pipeline {pipeline}"
-    resumed_counts = resumed_partition(settings, task, world, pipeline)
+    resumed_counts = resumed_partition(settings, task, world, pipeline, resume=resume)
     if resumed_counts is not None:
         logger.info(f"the partition{whose} is the checkpoint's")
         return resumed_counts
@@ -203,10 +218,14 @@ def _quick_profile(settings: Settings, task: Task, world: World) -> Profile:
 
 
 def resumed_partition(
-    settings: Settings, task: Task, world: World, pipeline: int | None = None
+    settings: Settings, task: Task, world: World, pipeline: int | None = None, *, resume: ResumeState | None
 ) -> tuple[int, ...] | None:
-    """Return the partition of the checkpoint to resume, if it was balanced for as many stages and the same options."""
-    directory = settings.resume_directory
+    """Return the partition of the checkpoint to resume, if it was balanced for as many stages and the same options.
+
+    Args:
+        resume: the checkpoint that the ranks have agreed on. A dry run has none, and takes the newest of --resume.
+    """
+    directory = settings.resume_directory if resume is None else resume.folder
     if directory is None:
         return None
     stored = attempt(lambda: checkpoint_partition(directory, pipeline))

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from torch import nn
 
+from pipeline.checkpointing.resume import ResumeState
 from pipeline.models.layered import LayeredModel
 from pipeline.models.profiler import tied_size
 from pipeline.models.replay.cut import CutModel
@@ -22,20 +21,25 @@ from pipeline.train.profiling.profile_cache import ProfileCache
 LIBRARIES = ("torch", "transformers", "peft")
 
 
-def with_schedule(
-    settings: Settings, memory: MemoryModel, collectives: Collectives | None, *, profile: ProfileCache
-) -> Settings:
-    """Return the settings with the schedule that the leader chooses. All ranks call it; a dry run has no `collectives`.
+def choose_schedule(
+    settings: Settings,
+    memory: MemoryModel,
+    collectives: Collectives | None,
+    *,
+    profile: ProfileCache,
+    resume: ResumeState | None,
+) -> str:
+    """Return the schedule that the leader chooses. All ranks call it; a dry run has no `collectives`.
 
     A resumed run that can keep its partition keeps its schedule.
     """
     names = _candidates(settings, memory)
     if not names:
-        return settings
+        return settings.pipeline
 
     def choose() -> str:
         for name in (settings.pipeline, *names):
-            if resumed_partition(replace(settings, pipeline=name), memory.task, memory.world) is not None:
+            if resumed_partition(settings.trying_schedule(name), memory.task, memory.world, resume=resume) is not None:
                 return name
         if collectives is not None:
             check_before_measuring(settings, memory.task, collectives)
@@ -43,7 +47,8 @@ def with_schedule(
 
     if collectives is not None:
         profile.devices.gather(collectives)
-    return replace(settings, pipeline=memory.ask_leader(collectives, choose))
+    chosen: str = memory.ask_leader(collectives, choose)
+    return chosen
 
 
 def _candidates(settings: Settings, memory: MemoryModel) -> list[str]:
@@ -90,7 +95,7 @@ def _fastest(settings: Settings, names: list[str], memory: MemoryModel, profile:
     best = settings.pipeline
     limit_s = costs.step_times.seconds(counts) * MIN_GAIN
     for name in names:
-        candidate = replace(settings, pipeline=name)
+        candidate = settings.trying_schedule(name)
         costs, counts = balance(candidate, memory, profile=profile)
         seconds = costs.step_times.seconds(counts)
         if seconds <= limit_s and not costs.step_times.separates_ties(counts):

@@ -13,8 +13,7 @@ The consensus step size of MoTEF with the sign compressor is chosen in the same 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 from pipeline.core.log import get_logger
 from pipeline.core.options.default import Default
@@ -24,6 +23,7 @@ from pipeline.settings import Settings
 from pipeline.sync.compression.registry import COMPRESSORS
 from pipeline.sync.config import CompressionConfig
 from pipeline.sync.registry import SYNCHRONISERS, chosen, momentum_order
+from pipeline.train.decisions import Decided
 
 logger = get_logger(__name__, rank_zero_only=True)
 
@@ -36,17 +36,19 @@ DELAYED_BY_COMPRESSION = ("ef_sgd", "dist_sync", "hetpipe")
 MOTEF_STEPSIZE = 0.1
 
 
-def with_sgd_defaults(settings: Settings, *, pipelines: int, synchronised: bool, stored: Mapping[str, Any]) -> Settings:
-    """Return the settings with final values for momentum, learning rate and momentum order.
+def choose_sgd_defaults(
+    settings: Settings, *, pipelines: int, synchronised: bool, stored: Mapping[str, Any]
+) -> Decided:
+    """Return final values for momentum, learning rate and momentum order.
 
     Args:
         synchronised: whether the synchroniser runs at all; a single pipeline usually trains without it.
         stored: the settings of the checkpoint that is resumed; empty for a new run.
     """
-    settings = _with_order(settings, synchronised=synchronised, stored=stored)
+    decided = _order(settings, synchronised=synchronised, stored=stored)
     if synchronised:
-        settings = _with_consensus_stepsize(settings, stored)
-    sync_defaults = synchroniser_defaults(settings.to_values(), pipelines=pipelines)
+        decided |= _consensus_stepsize(settings, stored)
+    sync_defaults = synchroniser_defaults({**settings.to_values(), **decided}, pipelines=pipelines)
     stored_sync_defaults = synchroniser_defaults(stored, pipelines=pipelines) if stored else {}
     final: dict[str, Any] = {}
     kept = {}  # from the checkpoint
@@ -74,7 +76,7 @@ def with_sgd_defaults(settings: Settings, *, pipelines: int, synchronised: bool,
         logger.info(
             f"using {_as_options(lowered)} by default for {_described(settings)}; set {_names(lowered)} to override"
         )
-    return replace(settings, **final)
+    return decided | cast(Decided, final)
 
 
 def synchroniser_defaults(values: Mapping[str, Any], *, pipelines: int) -> dict[str, float]:
@@ -113,30 +115,30 @@ def _is_coarse(name: str, values: Mapping[str, Any]) -> bool:
     return compressor is not None and compressor.coarse
 
 
-def _with_order(settings: Settings, *, synchronised: bool, stored: Mapping[str, Any]) -> Settings:
+def _order(settings: Settings, *, synchronised: bool, stored: Mapping[str, Any]) -> Decided:
     """Make ef_sgd's momentum order explicit, so that checkpoints record it."""
     if settings.synchroniser != "ef_sgd" or settings.optimizer != "sgd":
-        return settings
+        return Decided()
     if not synchronised:  # nothing is compressed, and the optimiser applies the momentum
-        return replace(settings, momentum_order="after")
+        return Decided(momentum_order="after")
     order = momentum_order(lambda field: getattr(settings, field))
     if settings.momentum_order is None and chosen(stored.get) == "ef_sgd" and momentum_order(stored.get) != order:
         order = momentum_order(stored.get)
         logger.info(f"keeping --momentum-order {order} from the checkpoint; set --momentum-order to override")
-    return replace(settings, momentum_order=order)
+    return Decided(momentum_order=order)
 
 
-def _with_consensus_stepsize(settings: Settings, stored: Mapping[str, Any]) -> Settings:
+def _consensus_stepsize(settings: Settings, stored: Mapping[str, Any]) -> Decided:
     """Make the step size of MoTEF with the sign compressor explicit, so that checkpoints record it."""
 
     def is_motef_with_sign(values: Mapping[str, Any]) -> bool:
         return chosen(values.get) == "motef" and values.get("compressor") in (None, "sign")
 
     if settings.consensus_stepsize is not None or not is_motef_with_sign(settings.to_values()):
-        return settings
+        return Decided()
     # A stored None stands for the step size that is derived from the compressor.
     stepsize = stored.get("consensus_stepsize") if is_motef_with_sign(stored) else MOTEF_STEPSIZE
-    return replace(settings, consensus_stepsize=stepsize)
+    return Decided(consensus_stepsize=stepsize)
 
 
 def _unset(settings: Settings) -> dict[str, float]:

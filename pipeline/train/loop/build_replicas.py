@@ -64,13 +64,12 @@ class SyncComponents:
 
 def plan_segments(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Segments, TrainSampler]:
     """Return the run's segments, and the sampler that maps a global batch index to its samples."""
-    pipelines = plan.settings.counted_pipelines(collectives.world.num_pipelines)
+    pipelines = plan.batch.per_step
     dispatched = isinstance(collectives, ElasticCollectives)
     per_index = plan.settings.team if dispatched else pipelines  # pipelines that share one global batch index
     sync = make_synchroniser(plan.settings)
-    has_shares = plan.settings.unequal_batches or bool(plan.settings.batch_sizes and plan.settings.nominal_batch_sizes)
     # If interleaved, all pipelines take part in the last update of an epoch.
-    interleaved = dispatched and sync.equal_batches and (averages_gradients(sync) or has_shares)
+    interleaved = dispatched and sync.equal_batches and (averages_gradients(sync) or plan.batch.has_shares)
     shards = pipelines if interleaved else per_index
     num_samples = samples_read(plan.settings, task.train.size, pipelines=pipelines)
     team = per_index if dispatched else 1
@@ -119,7 +118,7 @@ def make_sync_components(
         uneven: as `Criterion.uneven`.
     """
     if isinstance(collectives, ElasticCollectives):
-        uneven = uneven or plan.settings.unequal_batches or (plan.settings.team > 1 and sampler.has_unequal_batch)
+        uneven = uneven or plan.batch.is_unequal or (plan.settings.team > 1 and sampler.has_unequal_batch)
         sections: tuple[StageSection, ...] = ()
         if plan.unequal:
             collectives.hold(plan.sections())
@@ -129,7 +128,7 @@ def make_sync_components(
         for section in builder.sections:
             sync = section.sync
             if isinstance(sync, StreamingDiLoCo):
-                sync.place(weight_order(model), samples=plan.settings.batch_size_of(collectives.world.pipeline))
+                sync.place(weight_order(model), samples=plan.batch.sizes[collectives.world.pipeline])
         replicas = builder.build(
             segments, sampler, late=collectives.joined_late, on_distance=on_consensus_distance, on_rejoin=on_rejoin
         )
@@ -146,7 +145,7 @@ def make_sync_components(
             sections=plan.sections(),
             late=stage.late_gradient_names,
             shared_memory=not plan.settings.no_shared_memory,
-            has_shares=bool(plan.settings.microbatch_counts),
+            has_shares=plan.batch.has_own_counts,
         )
     )
 

@@ -339,7 +339,7 @@ class FitLoop(Worker):
             else:
                 self.hooks.inputs = InputSupply(iter(feed))
         if self.world.is_last_stage:
-            may_differ = self.task.criterion.uneven or self.collectives.is_elastic or self.settings.unequal_batches
+            may_differ = self.task.criterion.uneven or self.collectives.is_elastic or self.plan.batch.is_unequal
             self.hooks.targets = TargetSupply(
                 iter(self._feed(train.targets, *span, 0)),
                 self.task.criterion,

@@ -37,12 +37,13 @@ from pipeline.schedules import program as schedules
 from pipeline.schedules.validator import validate
 from pipeline.stage.executor import Hooks
 from pipeline.sync import make_synchroniser
+from pipeline.train.choices.microbatches import kept_microbatches
 from pipeline.train.evaluation.evaluator import Evaluated, describe_failure
 from pipeline.train.evaluation.last_stages import transfer
 from pipeline.train.evaluation.validation import run_validation
 from pipeline.train.loop.build_replicas import plan_segments
 from pipeline.train.loop.worker import Worker
-from pipeline.train.plan import RunPlan, Split, Task, untrimmed_size, with_stored_batching
+from pipeline.train.plan import RunPlan, Split, Task, untrimmed_size
 from pipeline.train.saving.checkpoint_manager import CheckpointManager
 from pipeline.train.saving.stateful import States, ValuesOnly
 from pipeline.transport.protocol import Tensors, Transport
@@ -173,7 +174,7 @@ class SteppedWorker(Worker):
         self, plan: RunPlan, task: Task, collectives: Collectives, transport: Transport, slowdowns: Slowdowns
     ) -> None:
         endless = StepSchedule(batches_per_epoch=ENDLESS, epochs=1, validate_every=0)
-        plan = replace(plan, settings=replace(plan.settings, snapshot_every=None))  # the caller says when
+        plan = replace(plan, decisions=plan.decisions.add(snapshot_every=None))  # the caller says when
         plan = replace(plan, step_schedule=endless, spec=replace(plan.spec, batches_per_epoch=None))
         plan = replace(plan, global_batch=None)  # the caller's steps show it
         self.least_samples = task.least_samples  # while the model is still whole
@@ -184,7 +185,7 @@ class SteppedWorker(Worker):
         self._is_in_pass = False
         self._trained = 0  # the batch of the pass at which a checkpoint continues
         self._next_microbatch = 0
-        self.max_microbatches = plan.settings.num_microbatches
+        self.max_microbatches = plan.batch.max_microbatches
         self._has_own_segment = False
         self._is_averaged = True  # whether static replicas have the same running statistics
         self._checked_lengths = {plan.microbatches}
@@ -256,7 +257,7 @@ class SteppedWorker(Worker):
     def end_batch(self) -> None:
         """Report this pipeline's next batch as done, with or without a step; called by all its stages."""
         if self.collectives.is_elastic:
-            self.replicas.after_update(self.assignment, self._counted * self.plan.microbatches)
+            self.replicas.after_update(self.assignment, self._counted * self.sampler.microbatches)
         self._counted += 1
         self._trained = self._counted
 
@@ -459,8 +460,14 @@ class SteppedWorker(Worker):
         if resume is not None:
             self.steps = resume.updates
             self.position = resume.position
-            self.settings = with_stored_batching(self.settings, resume.settings)
-            self.plan = replace(self.plan, settings=self.settings)
+            self._continue_plan(resume)
+
+    def _continue_plan(self, resume: ResumeState) -> None:
+        """Batch the data as the checkpoint's run did, where the options leave that open."""
+        batches_per_step = self.max_microbatches // self.plan.batch.max_microbatches
+        microbatches = kept_microbatches(self.plan.decisions, resume.settings, workers=max(self.world.placement.depths))
+        self.plan = self.plan.continuing(resume, microbatches=microbatches)
+        self.max_microbatches = batches_per_step * self.plan.batch.max_microbatches
 
     def save(self, directory: Path, values: Mapping[str, Any], *, fingerprint: list[Any] | None) -> None:
         """Add a checkpoint to the run in `directory`, with the caller's JSON `values` and its data's `fingerprint`.
@@ -468,8 +475,7 @@ class SteppedWorker(Worker):
         Raises:
             UserError: on all ranks, if it cannot be written.
         """
-        settings = replace(self.settings, checkpoint=str(directory), resume=str(directory))
-        plan = replace(self.plan, settings=settings, fingerprint=fingerprint)
+        plan = replace(self.plan.saving_to(str(directory)), fingerprint=fingerprint)
         checkpoints = self._checkpoints_with(plan, values)
         if self.snapshots is not None and not self.snapshots.is_shared:
             checkpoints.save_collected(self.steps, directory)

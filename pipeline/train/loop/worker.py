@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
+from dataclasses import replace
 from functools import partial
 from threading import RLock
 from time import perf_counter, time
@@ -41,6 +42,7 @@ from pipeline.report.progress import LiveProgress
 from pipeline.report.summary import RankReport, peak_memory_bytes
 from pipeline.report.training_log import NullTrainingLog, TrainingLog
 from pipeline.schedules import program as schedules
+from pipeline.settings import Settings
 from pipeline.stage.build import make_stage
 from pipeline.stage.cuda_timer import CudaTimer, make_cuda_timer
 from pipeline.stage.executor import Executor, Hooks, look_ahead_for
@@ -91,7 +93,6 @@ class Worker(ABC):
         self.collectives = collectives
         self.transport = transport
         self.world = collectives.world
-        self.settings = plan.settings
         self.step_schedule = plan.step_schedule
         self.world.last_worker = plan.spec.last_worker
         self.batches = plan.step_schedule.start  # done at the last sync point
@@ -111,6 +112,15 @@ class Worker(ABC):
         self.build()
         if self.world.control is not None:
             self.world.control.add_status_provider(self.status)
+
+    @property
+    def settings(self) -> Settings:
+        """The options in effect, which are the plan's."""
+        return self.plan.settings
+
+    @settings.setter
+    def settings(self, settings: Settings) -> None:
+        self.plan = replace(self.plan, decisions=self.plan.decisions.add(microbatches=settings.microbatches))
 
     # --- what a loop supplies
 
@@ -158,10 +168,10 @@ class Worker(ABC):
         world = self.world
         sampler = ValidationSampler(
             size=data.size,
-            batch_size=self.settings.batch_size_of(world.pipeline),
+            batch_size=self.plan.batch.sizes[world.pipeline],
             pipelines=pipelines,
             pipeline=pipeline,
-            microbatches=self.settings.microbatches_of(world.pipeline),
+            microbatches=self.plan.batch.microbatches[world.pipeline],
             min_samples=2 if has_batch_norm(self.task.model, without_statistics=True) else 1,
         )
         inputs = None

@@ -16,13 +16,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from types import MappingProxyType
 
 from pipeline.core.config.optimizer import LearningRateConfig, OptimizerConfig
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.loading.epochs import StepSchedule
 from pipeline.settings import Settings
+from pipeline.train.decisions import Decided
 
 logger = get_logger(__name__, rank_zero_only=True)
 
@@ -69,17 +69,17 @@ def batches_per_update(settings: OptimizerConfig, *, pipelines: int) -> int:
     return math.ceil(settings.macrobatch_size / settings.global_batch_size(pipelines))
 
 
-def with_macrobatch(settings: Settings, *, pipelines: int) -> Settings:
-    """Return the settings with --macrobatch-size converted to --accumulate."""
+def macrobatch_accumulation(settings: Settings, *, pipelines: int) -> Decided:
+    """Return the --accumulate that takes the place of --macrobatch-size, if that is given."""
     if not settings.macrobatch_size:
-        return settings
+        return Decided()
     global_batch = settings.global_batch_size(pipelines)
     if settings.macrobatch_size < global_batch:
         logger.warning(
             f"--macrobatch-size {settings.macrobatch_size} is raised to {global_batch}, a batch of every pipeline",
             extra=STDOUT,
         )
-    return replace(settings, accumulate=batches_per_update(settings, pipelines=pipelines), macrobatch_size=0)
+    return Decided(accumulate=batches_per_update(settings, pipelines=pipelines), macrobatch_size=0)
 
 
 def describe_large_batch(settings: LearningRateConfig, step_schedule: StepSchedule) -> str:

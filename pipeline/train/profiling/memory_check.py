@@ -59,7 +59,7 @@ def log_memory_estimate(plan: RunPlan, memory: MemoryModel, *, profile: ProfileC
     if sizes is None:
         sizes = _weights(memory, settings)
         basis = "without activations, which only heturun profile can tell of this model"
-    estimates = _estimate(plan, memory, sizes)
+    estimates = _estimate(plan, plan.settings, memory, sizes)
     snapshots = snapshot_bytes(plan, memory, estimates)
     places = world.places if plan.unequal else ()
     table = memory_table(estimates, snapshots, places)
@@ -87,9 +87,9 @@ def check_memory(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -
             sizes = None
         settings = local
     if sizes is None or isinstance(sizes, UserError):  # a mismatched profile is reported elsewhere
-        estimates = _check_unmeasured(replace(plan, settings=settings), memory)
+        estimates = _check_unmeasured(plan, settings, memory)
     else:
-        estimates = _estimate(plan, memory, sizes)
+        estimates = _estimate(plan, plan.settings, memory, sizes)
         check_fits(estimates, world, refuses=not settings.no_memory_check)
     if not _is_scarce(estimates, world):
         return
@@ -105,25 +105,27 @@ def check_memory(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -
 
 
 def _estimate(
-    plan: RunPlan, memory: MemoryModel, sizes: Sizes, optimizer: OptimizerMemory | None = None
+    plan: RunPlan, settings: Settings, memory: MemoryModel, sizes: Sizes, optimizer: OptimizerMemory | None = None
 ) -> list[WorkerMemory]:
     """Return the memory of every rank; if all pipelines are alike, of one pipeline's workers, which repeat."""
     if not plan.unequal:
-        return memory.estimate(plan.settings, plan.spec, plan.counts, sizes, optimizer)
+        return memory.estimate(settings, plan.spec, plan.counts, sizes, optimizer)
     estimates = []
     for pipeline, counts in enumerate(plan.unequal):
-        estimates += memory.estimate(plan.settings, plan.spec_of(pipeline), counts, sizes, optimizer)
+        estimates += memory.estimate(settings, plan.spec_of(pipeline), counts, sizes, optimizer)
     return estimates
 
 
-def _check_unmeasured(plan: RunPlan, memory: MemoryModel) -> list[WorkerMemory]:
+def _check_unmeasured(plan: RunPlan, settings: Settings, memory: MemoryModel) -> list[WorkerMemory]:
     """Check a run without a profile, and return an estimate that is only as precise as the decision needs.
 
     Shapes give what plain CPU kernels save; GPU kernels and the compiler may save far less, as in attention.
+
+    Args:
+        settings: with the batch of this rank's pipeline.
     """
-    settings = plan.settings
     world = memory.world
-    estimate = partial(_estimate, plan, memory)
+    estimate = partial(_estimate, plan, settings, memory)
     for optimizer in (GENEROUS, None):  # None has the optimiser measured, which takes longer
         at_most = estimate(memory.guess(settings), optimizer)
         if not _shortage(at_most, world) and not _is_scarce(at_most, world):
@@ -189,7 +191,7 @@ def snapshot_bytes(plan: RunPlan, memory: MemoryModel, found: Sequence[WorkerMem
     copies = memory.optimizer(settings).state
     if by_reference:  # only the trained weights are stored, which count as one more copy in the optimiser's state
         copies += 1
-    workers = _estimate(plan, memory, _weights(memory, settings), OptimizerMemory(copies))
+    workers = _estimate(plan, plan.settings, memory, _weights(memory, settings), OptimizerMemory(copies))
     if by_reference:
         sizes = [worker.optimiser for worker in workers]
     else:

@@ -275,7 +275,7 @@ class MemoryModel:
 
     def is_ample(self, settings: Settings) -> bool:
         """Whether, by a generous guess, every worker has room for the whole model and whole batches."""
-        unsplit = replace(settings, microbatches=1)
+        unsplit = settings.trying_microbatches(1)
         blocks = self.guess(unsplit).blocks
         footprint = self._footprint(settings)
         input_bytes = self._input_bytes(unsplit)
@@ -326,7 +326,7 @@ class MemoryModel:
         if self.is_ample(settings):
             return False
         if settings.chooses_microbatches:
-            settings = replace(settings, microbatches=settings.smallest_batch_size)
+            settings = settings.trying_microbatches(settings.smallest_batch_size)
         for pipeline in separate_pipelines(settings, self.world):
             load = self.load(settings, None, pipeline)
             if load is not None and load > MAX_LOAD:

@@ -22,7 +22,8 @@ from pipeline.compat.mxnet.translate import translate as translate_mxnet
 from pipeline.models.criterion import Classification
 from pipeline.settings import Settings
 from pipeline.sync.registry import SYNCHRONISERS
-from pipeline.train.choices.sgd_defaults import with_sgd_defaults
+from pipeline.train.choices.sgd_defaults import choose_sgd_defaults
+from pipeline.train.decisions import Decisions
 from pipeline.train.plan import Task, plan_run
 from pipeline.zoo import make_model
 from tests.conftest import ROOT, thorough
@@ -128,6 +129,10 @@ def test_checkpoints_of_motef_record_its_consensus_stepsize(tmp_path: Path) -> N
         train_in_threads(parse_resnet(f"{common} {options}".split()), tiny_task(train_size=32), pipelines=2)
     last = dcp.read_values(dcp.latest(str(tmp_path / "ck")))["settings"]
     assert (last["epochs"], last["consensus_stepsize"]) == (2, 0.1)
+
+
+def with_sgd_defaults(settings: Settings, **run: Any) -> Settings:
+    return Decisions(settings, by_startup=choose_sgd_defaults(settings, **run)).settings
 
 
 def resolved(settings: Settings, **more: Any) -> tuple[float, float, list[str]]:

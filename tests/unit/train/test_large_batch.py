@@ -13,7 +13,8 @@ from torch.nn import Parameter
 
 from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
-from pipeline.train.lr.large_batch import batches_per_update, multiplier, with_macrobatch
+from pipeline.train.decisions import Decisions
+from pipeline.train.lr.large_batch import batches_per_update, macrobatch_accumulation, multiplier
 from pipeline.train.lr.schedules import make_learning_rate
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.tiny_task import losses, run_here
@@ -105,9 +106,9 @@ def test_macrobatch_size_sets_accumulation_with_at_least_one_batch_per_pipeline(
     with logged_lines() as lines:
         for size, scale in {0: 1, 10: 1, 64: 1, 65: 2, 512: 8}.items():
             settings = Settings(optimizer="lbsgd", batch_size=32, macrobatch_size=size)
-            adjusted = with_macrobatch(settings, pipelines=2)
+            adjusted = Decisions(settings, by_startup=macrobatch_accumulation(settings, pipelines=2)).settings
             assert adjusted.accumulate == batches_per_update(settings, pipelines=2) == scale
-            assert with_macrobatch(adjusted, pipelines=2) == adjusted
+            assert macrobatch_accumulation(adjusted, pipelines=2) == {}
         assert lines == ["--macrobatch-size 10 is raised to 64, a batch of every pipeline"]
 
 

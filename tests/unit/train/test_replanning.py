@@ -13,14 +13,19 @@ import heturun
 from pipeline.checkpointing.resume import check_same, resume_invariants
 from pipeline.core.attempt import VARIABLE, Attempt, current_attempt
 from pipeline.errors import UserError
-from pipeline.replan.attempt_settings import check_task, with_attempt
+from pipeline.replan.attempt_settings import check_task, decided_by
 from pipeline.settings import Settings
+from pipeline.train.decisions import Decisions
 from pipeline.train.lr.schedules import with_scaled_lr
-from pipeline.train.plan import make_sampler, with_stored_batching
+from pipeline.train.plan import make_sampler, stored_batching
 from pipeline.train.saving.checkpoint_manager import broadcast_resume_state
 from tests.helpers.tiny_task import tiny_task
 
 FIRST = Attempt(number=1, job=7)
+
+
+def with_attempt(settings, attempt, *, depths):
+    return Decisions(settings, by_launcher=decided_by(attempt, settings, depths=depths)).settings
 
 
 def relaunched(settings, pipelines, *, first=2, **layout):
@@ -88,7 +93,8 @@ def test_a_relaunch_keeps_the_samples_and_the_rate_of_every_update(options, pipe
 
 def test_the_last_batch_stays_if_the_default_schedule_follows_the_layout():
     first = Settings(pipeline="pipedream", batch_size=8, attempt=1)
-    later = with_stored_batching(relaunched(Settings(pipeline="1f1b", batch_size=8), 3), first.to_values())
+    later = relaunched(Settings(pipeline="1f1b", batch_size=8), 3)
+    later = Decisions(later, by_startup=stored_batching(later, first.to_values())).settings
     assert updates(later, 37, 3) == updates(first, 37, 2)
 
 

@@ -26,6 +26,7 @@ from pipeline.stage.build import make_stage, ties_of
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.sections import split_stage
 from pipeline.train.choices.partitioning import choose_partitions
+from pipeline.train.decisions import Decisions
 from pipeline.train.profiling import memory_model
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
@@ -186,6 +187,6 @@ def test_each_pipeline_is_partitioned_for_its_own_devices(tmp_path):
 
 def test_a_dry_run_estimates_every_worker(tmp_path):
     with logged_lines() as lines:
-        dry_run(tiny_settings(tmp_path, partition="8/2,3,3"), tiny_task(), world_of("1+3"))
+        dry_run(Decisions(tiny_settings(tmp_path, partition="8/2,3,3")), tiny_task(), world_of("1+3"))
     table = "\n".join(lines).partition("stage/pipeline")[2].splitlines()[1:5]
     assert [row.split()[0] for row in table] == ["0/0", "0/1", "1/1", "2/1"]

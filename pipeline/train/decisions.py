@@ -1,0 +1,124 @@
+"""What a run was asked to do, and what start-up has decided where that left a choice.
+
+    Settings ─► Decisions(asked) ─► add(microbatches=8) ─► add(pipeline="zb-v") ─► ... ─► RunPlan
+
+A function that makes a choice returns the chosen value, and start-up records it here. Nothing changes what was asked.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Any, TypedDict
+
+from typing_extensions import Unpack
+
+from pipeline.settings import Settings
+
+
+class Decided(TypedDict, total=False):
+    """All options that the launcher or start-up may decide, under their names in `Settings`."""
+
+    # The batch.
+    batch_size: int
+    batch_sizes: tuple[int, ...] | None
+    nominal_batch_sizes: tuple[int, ...]
+    accumulate: int
+    macrobatch_size: int
+    every_sample: bool
+
+    # Its micro-batches.
+    microbatches: int | tuple[int, ...] | None
+    microbatch_counts: None
+    nominal_microbatches: int
+
+    # The layout.
+    attempt: int
+    placement: None
+    partition: str | None
+    pipeline: str
+    profile: None
+    emulate_blocks: int
+    min_replicas: int
+
+    # What the worker loads and saves.
+    resume: str | None
+    init: None
+    init_partial: bool
+    checkpoint: str | None
+    checkpoint_every: int
+    snapshot_every: str | None
+    export: None
+
+    # The length of the run.
+    epochs: int
+    steps_set_length: bool
+
+    # Defaults that follow from the synchroniser, or from the run that is resumed.
+    learning_rate: float
+    momentum: float
+    momentum_order: str
+    consensus_stepsize: float | None
+    norm_rule: str
+    pooling: str
+
+    # Options that are accepted without having an effect.
+    local_steps: None
+    overlap_steps: None
+    sync_momentum: str
+
+
+@dataclass(frozen=True)
+class Decisions:
+    """The options of a run as they were given, and the values that were decided for it.
+
+    Attributes:
+        asked: the user's flags and arguments.
+        by_launcher: under --replan, the layout of this attempt and its division of the batch.
+        by_startup: what this rank's start-up has decided so far.
+        settings: the options in effect, which follow from the other three. Checkpoints and summaries store them.
+
+    Raises:
+        UserError: a decided value conflicts with an option.
+    """
+
+    asked: Settings
+    by_launcher: Decided = field(default_factory=lambda: Decided())
+    by_startup: Decided = field(default_factory=lambda: Decided())
+    settings: Settings = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "settings", self._in_effect(self.by_startup))
+
+    @staticmethod
+    def of(options: Settings | Decisions) -> Decisions:
+        """Return the decisions of a caller, who has made none if it gives plain settings."""
+        if isinstance(options, Decisions):
+            return options
+        return Decisions(options)
+
+    def add(self, **decided: Unpack[Decided]) -> Decisions:
+        """Return these decisions with further ones of start-up."""
+        if not decided:
+            return self
+        return replace(self, by_startup=self.by_startup | decided)
+
+    @property
+    def before_startup(self) -> Settings:
+        """The options as the user and the launcher have given them."""
+        return self._in_effect(Decided())
+
+    @property
+    def reported(self) -> Settings:
+        """What `Result.settings` and `Pipeline.settings` show: of start-up's decisions, only the micro-batches."""
+        shown = Decided()
+        if "microbatches" in self.by_startup:
+            shown["microbatches"] = self.by_startup["microbatches"]
+        return self._in_effect(shown)
+
+    def _in_effect(self, by_startup: Decided) -> Settings:
+        values: dict[str, Any] = {**self.by_launcher, **by_startup}
+        undeclared = values.keys() - Decided.__optional_keys__
+        assert not undeclared, f"`Decided` lacks {sorted(undeclared)}"
+        if not values:
+            return self.asked
+        return replace(self.asked, **values)
