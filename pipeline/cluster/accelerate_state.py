@@ -20,12 +20,14 @@ from typing import Any
 
 from pipeline.cluster.exit_handler import control_channel
 from pipeline.cluster.rank_info import identify
+from pipeline.core import patches
 from pipeline.core.extra_arguments import STARTED_FOR
 from pipeline.core.import_hooks import when_imported
 
 STATE_MODULE = "accelerate.state"
 # After these waits for the main process, the others do its work themselves. An elastic job may have lost it.
-MAIN_FIRST_S, ELASTIC_MAIN_FIRST_S = 1800.0, 60.0
+MAIN_FIRST_S = 1800.0
+ELASTIC_MAIN_FIRST_S = 60.0
 _RANK_VARIABLES = ("LOCAL_RANK", "WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE")
 _BLOCKS = count()  # numbers the blocks that the main process runs first
 
@@ -55,7 +57,8 @@ def take_over() -> None:
 
 @cache
 def _adapt(module: ModuleType) -> None:
-    kind, build = module.PartialState, module.PartialState.__init__
+    kind = module.PartialState
+    build = kind.__init__
 
     @wraps(build)
     def build_single(state: Any, cpu: bool = False, **options: Any) -> None:
@@ -68,17 +71,27 @@ def _adapt(module: ModuleType) -> None:
             os.environ.update(hidden)
         _make_single(state)
 
-    kind.__init__ = build_single
-    kind.main_process_first = lambda state: _main_first(state, local=False)
-    kind.local_main_process_first = lambda state: _main_first(state, local=True)
+    patches.SINGLE_PROCESS_STATE.set(kind, __init__=build_single)
+    patches.MAIN_PROCESS_FIRST.set(
+        kind,
+        main_process_first=lambda state: _main_first(state, local=False),
+        local_main_process_first=lambda state: _main_first(state, local=True),
+    )
 
 
 def _make_single(state: Any) -> None:
     me = identify(os.environ, hostname=socket.gethostname())
-    state.distributed_type, state.backend, state.num_processes = type(state.distributed_type).NO, None, 1
-    state.process_index, state.local_process_index = me.rank, me.local_rank
-    if (arguments := sys.modules.get("transformers.training_args")) is not None:
-        arguments.TrainingArguments.main_process_first = _main_first_of_arguments  # its own needs a process group
+    patches.SINGLE_PROCESS_STATE.set(
+        state,
+        distributed_type=type(state.distributed_type).NO,
+        backend=None,
+        num_processes=1,
+        process_index=me.rank,
+        local_process_index=me.local_rank,
+    )
+    arguments = sys.modules.get("transformers.training_args")
+    if arguments is not None:
+        patches.MAIN_PROCESS_FIRST.set(arguments.TrainingArguments, main_process_first=_main_first_of_arguments)
 
 
 def _main_first_of_arguments(args: Any, local: bool = True, desc: str = "work") -> AbstractContextManager[None]:

@@ -16,6 +16,7 @@ from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 from pipeline.cluster.rank_info import MPI_VARIABLES, identify
+from pipeline.core import patches
 from pipeline.core.extra_arguments import ADDED_ARGS, USER_ARGS, arguments_in
 from pipeline.core.import_hooks import when_imported
 from pipeline.errors import UserError, attempt
@@ -114,24 +115,22 @@ def _adapt_training_arguments(module: Any) -> None:
     def set_up_own_device(args: Any) -> Any:
         import torch
 
-        set_device = torch.cuda.set_device
-        torch.cuda.set_device = lambda device: None  # selecting GPU 0 even briefly would leave a context on it
-        try:
+        with patches.NO_FIRST_GPU.applied(torch.cuda, set_device=lambda device: None):
             device = set_up_stock(args)
-        finally:
-            torch.cuda.set_device = set_device
         if device.type != "cuda":
             return device
         state = args.distributed_state
         if state is None or state.distributed_type != "NO":  # it has a GPU for each rank, as under torchrun
-            set_device(device)
+            torch.cuda.set_device(device)
             return device
         if _expected_here().trains_on_cpu:
             state.device = torch.device("cpu")
         else:
             _select_expected_gpu()  # another thread may have started CUDA
             state.device = torch.device("cuda", torch.cuda.current_device())
-        args._n_gpu = int(state.device.type == "cuda")
+        patches.DEVICE_OF_ARGUMENTS.set(args, _n_gpu=int(state.device.type == "cuda"))
         return state.device
 
-    stock_property.func = set_up_own_device
+    own_property = cached_property(set_up_own_device)
+    own_property.__set_name__(module.TrainingArguments, "_setup_devices")
+    patches.DEVICE_OF_ARGUMENTS.set(module.TrainingArguments, _setup_devices=own_property)

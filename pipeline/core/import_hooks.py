@@ -7,22 +7,25 @@ from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 
+from pipeline.core import patches
+
 
 def when_imported(name: str, adapt: Callable[[ModuleType], None]) -> None:
     """Call `adapt` with the submodule `name`: now if it has been imported, else at the end of its import."""
     if name in sys.modules:
         adapt(sys.modules[name])
-    else:
-        sys.meta_path.insert(0, _AdaptingFinder(name, adapt))
+        return
+    _FINDER.adapters.setdefault(name, []).append(adapt)
+    if _FINDER not in sys.meta_path:
+        sys.meta_path.insert(0, _FINDER)
 
 
 class _AdaptingFinder:
-    def __init__(self, name: str, adapt: Callable[[ModuleType], None]) -> None:
-        self._name = name
-        self._adapt = adapt
+    def __init__(self) -> None:
+        self.adapters: dict[str, list[Callable[[ModuleType], None]]] = {}
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name != self._name:
+        if name not in self.adapters:
             return None
         spec = PathFinder.find_spec(name, path)
         if spec is None or spec.loader is None:
@@ -31,7 +34,11 @@ class _AdaptingFinder:
 
         def execute_and_adapt(module: ModuleType) -> None:
             execute(module)
-            self._adapt(module)
+            for adapt in self.adapters[name]:
+                adapt(module)
 
-        vars(spec.loader)["exec_module"] = execute_and_adapt
+        patches.IMPORT_HOOK.set(spec.loader, exec_module=execute_and_adapt)
         return spec
+
+
+_FINDER = _AdaptingFinder()

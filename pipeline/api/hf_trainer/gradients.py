@@ -16,6 +16,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from pipeline.core import patches
 from pipeline.errors import UserError
 
 Gradients = Sequence[tuple[nn.Parameter, Tensor | None]]
@@ -59,12 +60,8 @@ def refusing_reads(model: nn.Module, reader: str, why: str) -> Iterator[None]:
         return None
 
     # Not a TorchFunctionMode, which would be in the way of all that a callback computes.
-    parameter_class: Any = nn.Parameter
-    parameter_class.grad = property(read, descriptor.__set__, descriptor.__delete__)
-    try:
+    with patches.GRADIENT_READS.applied(nn.Parameter, grad=property(read, descriptor.__set__, descriptor.__delete__)):
         yield
-    finally:
-        del parameter_class.grad
     if refusals:  # the body has caught it
         raise refusals[0]
 

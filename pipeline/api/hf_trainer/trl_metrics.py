@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from pipeline.api.own_module import replaced
+from pipeline.core import patches
 from pipeline.loading.counting import Count
 
 TOKENS = "num_tokens"  # a running total
@@ -67,7 +67,8 @@ class TrlMetrics:
         """Leave the trainer's records as they are; after the body, the dict has those that it made for training."""
         records: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
         values: dict[str, float] = {}
-        with replaced(self._trainer, _metrics=records, _total_train_tokens=self._trainer._total_train_tokens):
+        tokens = patches.TRL_RECORDS.original(self._trainer, "_total_train_tokens")
+        with patches.TRL_RECORDS.applied(self._trainer, _metrics=records, _total_train_tokens=tokens):
             yield values
         for name, recorded in records["train"].items():
             if name != TOKENS and name not in self._rules:
@@ -93,7 +94,7 @@ class TrlMetrics:
         records = trainer._metrics["train"]
         for name, value in metrics.items():
             if name == TOKENS:
-                trainer._total_train_tokens += value
+                patches.TRL_RECORDS.set(trainer, _total_train_tokens=trainer._total_train_tokens + value)
                 records[name] = [trainer._total_train_tokens]
             else:
                 records[name].append(value)

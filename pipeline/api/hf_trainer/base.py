@@ -1,0 +1,158 @@
+"""What the parts of `heturun.Trainer` share: the rank's place in the job, and the job of the present model."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+import transformers
+from accelerate.optimizer import AcceleratedOptimizer
+from torch import nn
+from typing_extensions import override
+
+from pipeline.api.hf_trainer import checks
+from pipeline.api.hf_trainer.batches import GlobalBatch, KeepingCollator
+from pipeline.api.hf_trainer.job import TrainerJob
+from pipeline.api.hf_trainer.loss import TrainerLoss
+from pipeline.api.job import join_job
+from pipeline.api.options import resolve_options
+from pipeline.cluster.world import World
+from pipeline.core import patches
+from pipeline.core.attempt import current_attempt
+from pipeline.core.log import logging_rank
+from pipeline.errors import UserError
+from pipeline.models.global_rng import kept_generators
+from pipeline.replan.attempt_settings import for_this_attempt
+from pipeline.train.startup import set_up_device
+
+
+class TrainerBase(transformers.Trainer):
+    """Joins the job, and starts a `TrainerJob` when training, an evaluation or a checkpoint first needs one."""
+
+    args: Any
+    model: Any
+    state: Any
+    current_flos: Any
+    lr_scheduler: Any
+    preprocess_logits_for_metrics: Any
+    _inherited: set[str]  # the attributes that no subclass has added
+    _identify: Callable[[], None]  # under --replan, compares this host's script with the job
+
+    def __init__(self, model: Any, args: Any, *more: Any, **named: Any) -> None:
+        self._job: TrainerJob | None = None
+        self._world = _join(args)
+        self._attempt = current_attempt(os.environ)
+        self._four_bit_model_size: int | None = None  # its parameters without the embeddings
+        with patches.NO_JIT_CHECKPOINT.applied(args, enable_jit_checkpoint=False):
+            super().__init__(model, args, *more, **named)
+
+    @property
+    def _is_started(self) -> bool:
+        job = self._job
+        if job is None or job.model is not self.model:
+            return False
+        if job.is_closed:  # only a model that is still whole can begin another job
+            return job.is_split
+        return job.is_started
+
+    @property
+    def _running(self) -> TrainerJob:
+        assert self._job is not None
+        return self._job
+
+    def _current_job(self) -> TrainerJob:
+        """Return the job of the present model and optimiser. One that has not started follows the arguments."""
+        self._identify()
+        if not self._is_started:
+            if self._job is not None and self._job.is_started:
+                self._world = _join(self.args)
+            self.create_optimizer()
+            loss = TrainerLoss(self, self._inherited)
+            self._job = TrainerJob(self.model, _unwrapped(self.optimizer), loss, self._world, self.args)
+            self._four_bit_model_size = None
+            if getattr(self.model, "is_loaded_in_4bit", False) and hasattr(self.model, "num_parameters"):
+                self._four_bit_model_size = self.model.num_parameters(exclude_embeddings=True)
+            self._follow_main()
+        elif _unwrapped(self.optimizer) is not self._running.optimizer:
+            raise UserError("the trainer's optimiser was replaced after its first step or evaluation; set it before")
+        return self._running
+
+    def _follow_main(self) -> None:
+        """Make the job's main rank the process 0 of transformers; it changes if a pipeline is lost."""
+        state = self.args.distributed_state
+        if self._running.is_main:
+            state.process_index = 0
+        else:
+            state.process_index = self._world.rank or self._world.size  # anything but 0
+        self.accelerator.state.process_index = state.process_index
+
+    def _start(self, batch: GlobalBatch) -> None:
+        self._running.start(batch, lambda inputs: self._get_num_items_in_batch([inputs], self.args.device))
+
+    def _ensure_started(self, loader: Any = None) -> TrainerJob:
+        """Start the job outside a training step: on a batch of the training data, or else of `loader`."""
+        job = self._job
+        if job is None or not self.is_in_train:
+            job = self._current_job()
+        if not job.is_started:
+            with kept_generators(self._world.device):
+                if self.train_dataset is not None:
+                    loader = self._global_loader(partial(type(self).get_train_dataloader, self))
+                batch = self._global_batch(next(iter(loader)))
+            labels = [batch.inputs.get(name) is not None for name in self.label_names] or [self.can_return_loss]
+            job.loss.has_labels = self.train_dataset is not None or all(labels)
+            self._start(batch)
+        return job
+
+    def _global_batch(self, inputs: Any) -> GlobalBatch:
+        return GlobalBatch(inputs, self.data_collator, self._prepare_inputs)
+
+    def _global_loader(self, make_loader: Any) -> Any:
+        """Return the loader that a single process would have for the batches of all pipelines."""
+        size = self._running.settings.global_batch_size(self._world.num_pipelines)
+        with (
+            patches.GLOBAL_LOADER.applied(self.args, per_device_train_batch_size=size),
+            patches.AS_PROCESS_ZERO.applied(self.args.distributed_state, process_index=0),
+            patches.GLOBAL_LOADER.applied(
+                self, _train_batch_size=size, data_collator=KeepingCollator(self.data_collator)
+            ),
+        ):
+            return make_loader()
+
+    @override
+    def _move_model_to_device(self, model: nn.Module, device: torch.device) -> None:
+        """Do nothing: each stage moves its own layers."""
+
+    @override
+    def floating_point_ops(self, inputs: dict[str, Any]) -> int:
+        """Count the operations of the whole model. transformers would count other stages' 4-bit weights by half."""
+        if self._four_bit_model_size is None:
+            return super().floating_point_ops(inputs)
+        with patches.FOUR_BIT_SIZE.applied(self.model, num_parameters=lambda **_: self._four_bit_model_size):
+            return super().floating_point_ops(inputs)
+
+    @override
+    def end(self) -> None:
+        if self._job is not None:
+            self._job.close()
+
+
+def _join(args: Any) -> World:
+    """Join the job, and make this rank's device that of the arguments."""
+    checks.check_arguments(args)
+    options = resolve_options(checks.options_of(args), [])
+    checks.check_options(options)
+    world = join_job(options, amp_source="trainer")
+    for_this_attempt(options.settings, world)  # refuses what --replan cannot do
+    with logging_rank(world.rank):
+        set_up_device(options.settings, world)
+    patches.DEVICE_OF_ARGUMENTS.set(args, _setup_devices=world.device, _n_gpu=int(world.device.type == "cuda"))
+    args.distributed_state.device = world.device
+    return world
+
+
+def _unwrapped(optimizer: Any) -> Any:
+    return optimizer.optimizer if isinstance(optimizer, AcceleratedOptimizer) else optimizer

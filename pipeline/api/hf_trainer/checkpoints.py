@@ -1,0 +1,169 @@
+"""How `heturun.Trainer` saves and loads checkpoints, and takes snapshots under --replan."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME, TRAINER_STATE_NAME, TRAINING_ARGS_NAME
+from transformers.utils import SAFE_WEIGHTS_NAME
+from typing_extensions import override
+
+from pipeline.api.hf_trainer import resuming
+from pipeline.api.hf_trainer.base import TrainerBase
+from pipeline.api.hf_trainer.snapshots import STATE_DIRECTORY, TrainerSnapshots
+from pipeline.api.model_files import load_exported
+from pipeline.core import patches
+from pipeline.errors import UserError
+from pipeline.replan.attempt_settings import trains_once
+
+LAST_CHECKPOINT = "last checkpoint"  # the key under which the launcher learns of one
+
+
+class CheckpointMixin(TrainerBase):
+    """The overrides for saving and resuming."""
+
+    def __init__(self, *more: Any, **named: Any) -> None:
+        self._has_trained = False  # whether `train` was called
+        self._has_ended = False  # whether an earlier attempt has made the last step
+        self._snapshots: TrainerSnapshots | None = None  # under --replan
+        super().__init__(*more, **named)
+
+    # --- saving
+
+    @override
+    def _save(self, output_dir: str | None = None, state_dict: Any = None) -> None:
+        if state_dict is not None or not self._is_started:
+            return super()._save(output_dir, state_dict)
+        directory = Path(self.args.output_dir if output_dir is None else output_dir)
+        path = directory if hasattr(self.model, "save_pretrained") else directory / SAFE_WEIGHTS_NAME
+        self._running.export(path, processing_class=False)
+        self._follow_main()
+        if self.args.should_save:
+            processor = self.processing_class or getattr(self.data_collator, "tokenizer", None)
+            if processor is not None:
+                processor.save_pretrained(directory)
+            torch.save(self.args, directory / TRAINING_ARGS_NAME)
+
+    @override
+    def _save_checkpoint(self, model: nn.Module, trial: Any) -> None:
+        job = self._ensure_started()
+        job.synchronise()
+        self._follow_main()
+        directory = Path(self.args.output_dir, f"checkpoint-{self.state.global_step}")
+        if self.args.should_save:  # of an earlier run, which this one replaces as Trainer does
+            for name in (TRAINER_STATE_NAME, OPTIMIZER_NAME):
+                (directory / name).unlink(missing_ok=True)
+            shutil.rmtree(directory / STATE_DIRECTORY, ignore_errors=True)
+        super()._save_checkpoint(model, trial)
+        job.vote({})
+        if self.args.should_save and self._world.control is not None and self._shares_output_dir:
+            self._world.control.publish(LAST_CHECKPOINT, str(directory))
+
+    @override
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        self._running.save(Path(output_dir, STATE_DIRECTORY))
+        if self.args.should_save:
+            torch.save(self.lr_scheduler.state_dict(), Path(output_dir, SCHEDULER_NAME))
+            if self._attempt is not None and self._shares_output_dir:
+                resuming.mark(output_dir, self._attempt, has_ended=self.control.should_training_stop)
+
+    @override
+    def _save_rng_state(self, output_dir: str) -> None:
+        if self.args.should_save:
+            super()._save_rng_state(output_dir)
+
+    # --- loading
+
+    def _checkpoint_to_resume(self, given: Any) -> Any:
+        if self._attempt is not None and self._has_trained:
+            raise trains_once()
+        if self._snapshots is not None and self._snapshots.resumed:
+            checkpoint = self._snapshots.resumed
+        else:
+            checkpoint = resuming.checkpoint_to_resume(given, self.args.output_dir)
+        self._has_trained = True
+        self._has_ended = resuming.has_ended(checkpoint)
+        return checkpoint
+
+    @override
+    def _load_from_checkpoint(self, resume_from_checkpoint: str, model: nn.Module | None = None) -> None:
+        if self._snapshots is not None and resume_from_checkpoint == self._snapshots.resumed:
+            return None  # the weights are loaded with the optimiser's state
+        if self._is_started:
+            return self._running.load_weights(resume_from_checkpoint)
+        warn = self._issue_warnings_after_load
+
+        def load_renamed_weights(load_result: Any) -> None:
+            """Load what `save_pretrained` has renamed or converted, such as ViT's layers; Trainer leaves that out."""
+            if not (load_result.missing_keys and load_result.unexpected_keys):
+                return warn(load_result)
+            try:
+                load_exported(self.model if model is None else model, Path(resume_from_checkpoint))
+            except UserError:  # the checkpoint does lack weights, which Trainer accepts
+                warn(load_result)
+
+        with patches.RENAMED_WEIGHTS.applied(self, _issue_warnings_after_load=load_renamed_weights):
+            super()._load_from_checkpoint(resume_from_checkpoint, model)
+
+    @override
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        if checkpoint is not None and Path(checkpoint, STATE_DIRECTORY).is_dir():
+            self._running.load(Path(checkpoint, STATE_DIRECTORY))
+            self.lr_scheduler.load_state_dict(torch.load(Path(checkpoint, SCHEDULER_NAME), weights_only=True))
+            best = Path(self.args.output_dir, f"checkpoint-{self.state.best_global_step}")
+            if self._attempt is not None and best.is_dir():  # the state may have another host's path
+                self.state.best_model_checkpoint = str(best)
+            if self._has_ended:  # no step will start the job, whose stages the script goes on to use
+                self._ensure_started()
+        elif self._running.is_split and checkpoint is not None and Path(checkpoint, OPTIMIZER_NAME).exists():
+            raise UserError(f"{checkpoint} is of transformers' own Trainer; resume from it before any evaluation")
+        else:
+            super()._load_optimizer_and_scheduler(checkpoint)
+
+    @override
+    def _load_best_model(self) -> None:
+        job = self._ensure_started()
+        job.synchronise()
+        job.load_weights(self.state.best_model_checkpoint)
+
+    # --- snapshots
+
+    @property
+    def _shares_output_dir(self) -> bool:
+        return self._snapshots is None or self._snapshots.snapshots.is_shared
+
+    def _snapshot(self, *, background: bool) -> None:
+        """Take a snapshot, except after the last step: a Trainer that resumes there may make another."""
+        if self._snapshots is not None and not self.control.should_training_stop:
+            self._snapshots.take(self._running, self._save_small_files, background=background)
+
+    def _save_small_files(self, output_dir: str) -> Path:
+        """Write on this rank a checkpoint without weights and optimiser state, and return it."""
+
+        def save_scheduler(directory: str) -> None:
+            os.makedirs(directory)
+            torch.save(self.lr_scheduler.state_dict(), Path(directory, SCHEDULER_NAME))
+
+        with (
+            patches.SMALL_CHECKPOINT.applied(
+                self.args, output_dir=output_dir, save_only_model=False, push_to_hub=False
+            ),
+            patches.AS_PROCESS_ZERO.applied(self.args.distributed_state, process_index=0),
+            patches.SMALL_CHECKPOINT.applied(
+                self, save_model=lambda *_, **__: None, _save_optimizer_and_scheduler=save_scheduler
+            ),
+        ):
+            super()._save_checkpoint(self.model, None)
+        return Path(output_dir, f"checkpoint-{self.state.global_step}")
+
+    def _finish_snapshots(self) -> None:
+        """Let the hosts delete the snapshots when the job ends, once a checkpoint has the final weights."""
+        if self._snapshots is not None:
+            if self.args.save_strategy == "no":
+                self._save_checkpoint(self.model, None)
+            self._snapshots.snapshots.finish()

@@ -1,0 +1,280 @@
+"""The training loop of `heturun.Trainer`.
+
+`training_step` collects the batches of an update and hands them to the pipeline, which also clips and steps the
+optimiser. After each update the ranks agree on whether to log, evaluate, save or stop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any, NoReturn
+
+import torch
+import transformers
+from accelerate.optimizer import AcceleratedOptimizer
+from accelerate.utils.memory import clear_device_cache
+from torch import Tensor, nn
+from typing_extensions import override
+
+from pipeline.api.hf_trainer import checks, gradients
+from pipeline.api.hf_trainer.batches import GlobalBatch, Step
+from pipeline.api.hf_trainer.checkpoints import CheckpointMixin
+from pipeline.api.hf_trainer.differing_data import TrainingData
+from pipeline.api.hf_trainer.evaluation import EvaluationMixin
+from pipeline.api.hf_trainer.snapshots import TrainerSnapshots
+from pipeline.api.hf_trainer.trl_metrics import trl_class
+from pipeline.api.options import resolve_options
+from pipeline.api.own_module import replaced
+from pipeline.cluster.signals import current_watch, saving_on_signals
+from pipeline.core import patches
+from pipeline.core.log import get_logger
+from pipeline.errors import UserError
+from pipeline.replan.attempt_settings import for_this_attempt
+from pipeline.replan.snapshots import snapshots_for
+from pipeline.train.loop.interrupts import Decision
+
+logger = get_logger(__name__)
+
+_WISHES = ("should_log", "should_evaluate", "should_save", "should_epoch_stop", "should_training_stop")
+
+
+class TrainingMixin(EvaluationMixin, CheckpointMixin):
+    """The overrides for `train`."""
+
+    def __init__(self, *more: Any, **named: Any) -> None:
+        self._batches: list[GlobalBatch] = []  # of the current update
+        self._wants_snapshot = False
+        self._data_of_run = TrainingData(self)
+        self._rest_of_step: ExitStack | None = None  # ends when the outermost `training_step` returns
+        self.current_gradient_accumulation_steps = 1
+        super().__init__(*more, **named)
+        self._adapt_accelerator()
+        self.add_callback(_SaveOnSignal(self))
+
+    def _adapt_accelerator(self) -> None:
+        """Leave the model and the optimiser to the pipeline; other models, such as a reference, are still prepared."""
+        prepare_stock = patches.ACCELERATOR.original(self.accelerator, "prepare_model")
+
+        def prepare_model(model: nn.Module, *more: Any, **named: Any) -> Any:
+            if model is self.model:
+                return model
+            return prepare_stock(model, *more, **named)
+
+        def wait_for_everyone() -> None:
+            if self._is_started:
+                self._running.vote({})
+
+        self.accelerator.dataloader_config.dispatch_batches = False
+        patches.ACCELERATOR.set(
+            self.accelerator,
+            prepare_model=prepare_model,
+            prepare_optimizer=lambda optimizer, **_: _SteppedOptimizer(self),
+            clip_grad_norm_=lambda *_: self._running.grad_norm,
+            wait_for_everyone=wait_for_everyone,
+            backward=self._refuse_own_step,
+        )
+
+    def _refuse_own_step(self, *_: Any, **__: Any) -> NoReturn:
+        raise UserError(
+            f"{type(self).__name__} makes a training step of its own, which would bypass the pipeline; call "
+            "super().training_step once for each batch, and put the change into compute_loss"
+        )
+
+    @override
+    def train(self, resume_from_checkpoint: Any = None, *more: Any, **named: Any) -> Any:
+        checks.check_arguments(self.args)
+        checks.check_callbacks(self.callback_handler.callbacks)
+        self._identify()
+        make_loader = self.get_train_dataloader
+        make_optimizer = self.create_optimizer
+
+        def get_train_dataloader() -> Any:  # the loop's first call after `model_init`
+            with patches.ONE_OPTIMIZER.applied(self, create_optimizer=make_optimizer):
+                self._current_job()
+            return self._global_loader(make_loader)
+
+        settings = resolve_options(checks.options_of(self.args), []).settings
+        snapshots = snapshots_for(settings)
+        self._snapshots = None if snapshots is None else TrainerSnapshots(snapshots, self._world.rank)
+        with (
+            saving_on_signals(settings.grace_s, self._world.control),
+            patches.GLOBAL_LOADER.applied(self, get_train_dataloader=get_train_dataloader),
+            patches.ONE_OPTIMIZER.applied(self, create_optimizer=lambda *_: self.optimizer),
+            replaced(self, _data_of_run=TrainingData(self), _batches=[]),
+            self._guarding_gradients(),
+        ):
+            result = super().train(self._checkpoint_to_resume(resume_from_checkpoint), *more, **named)
+            if self._is_started:
+                self._running.synchronise()
+                self._finish_snapshots()
+        return result
+
+    @contextmanager
+    def _guarding_gradients(self) -> Iterator[None]:
+        """Wrap the places of the loop at which the stock class has gradients; see `gradients.py`."""
+        handler = self.callback_handler
+        run_step = self.training_step
+        after_batch = handler.on_substep_end
+        after_update = handler.on_optimizer_step
+
+        def training_step(*more: Any, **named: Any) -> Any:
+            with ExitStack() as stack, replaced(self, _rest_of_step=stack):
+                return run_step(*more, **named)
+
+        def on_substep_end(*more: Any, **named: Any) -> Any:
+            with gradients.refusing_reads(self.model, "a callback's on_substep_end", gradients.WITHIN_UPDATE):
+                return after_batch(*more, **named)
+
+        def on_optimizer_step(*more: Any, **named: Any) -> Any:
+            with self._running.showing_gradients():
+                return after_update(*more, **named)
+
+        with (
+            patches.GRADIENT_EVENTS.applied(self, training_step=training_step),
+            patches.GRADIENT_EVENTS.applied(
+                handler, on_substep_end=on_substep_end, on_optimizer_step=on_optimizer_step
+            ),
+        ):
+            yield
+
+    @override
+    def _run_epoch(self, *more: Any, **named: Any) -> None:
+        """Train no further after an earlier attempt's last step; Trainer's loop checks for the end only after one."""
+        if self._has_ended:
+            self.control.should_training_stop = True
+        else:
+            super()._run_epoch(*more, **named)  # type: ignore[no-untyped-call]
+
+    @override
+    def hyperparameter_search(self, *more: Any, **named: Any) -> Any:
+        raise UserError("hyperparameter_search does not work with heturun.Trainer; start one job for each trial")
+
+    @override
+    def get_total_train_batch_size(self, args: Any) -> int:
+        settings = for_this_attempt(resolve_options(checks.options_of(args), []).settings, self._world)
+        return int(settings.global_batch_size(self._world.num_pipelines) * args.gradient_accumulation_steps)
+
+    @override
+    def training_step(self, model: nn.Module, inputs: Any, num_items_in_batch: Any = None) -> Tensor:
+        """Return 0 for all batches of an update but the last, and for that the loss of them all."""
+        rest_of_step = self._rest_of_step
+        if rest_of_step is not None:
+            rest_of_step.close()
+        model.train()
+        self._batches.append(self._global_batch(inputs))
+        if len(self._batches) > self.current_gradient_accumulation_steps:
+            self._refuse_own_step()
+        loss = 0.0
+        if len(self._batches) == self.current_gradient_accumulation_steps:
+            loss = self._update_pipeline(num_items_in_batch)
+        if rest_of_step is not None:
+            reader = f"{type(self).__name__}.training_step"
+            rest_of_step.enter_context(gradients.refusing_reads(self.model, reader, gradients.WITHIN_UPDATE))
+        return torch.tensor(loss, device=self.args.device)
+
+    def _update_pipeline(self, num_items_in_batch: Any) -> float:
+        job = self._running
+        if not job.is_started:
+            self._start(self._batches[0])
+        if not job.loss.has_labels:
+            raise UserError(
+                "the model was cut for predictions without labels; give the Trainer its train_dataset at once"
+            )
+        if self._snapshots is not None:
+            self._snapshots.before_step(job, self.args.output_dir, loads_best=self.args.load_best_model_at_end)
+        if not current_watch().is_training:
+            current_watch().begin_training()
+        is_scaled = getattr(self, "loss_is_scaled_for_ga", None)
+        if is_scaled is None:
+            is_counted = self.model_accepts_loss_kwargs and num_items_in_batch is not None
+            is_scaled = is_counted or self.compute_loss_func is not None
+        loss = job.update(Step(self._batches, num_items_in_batch, is_scaled), self._data_of_run)
+        if job.loss.left_out:
+            patches.TRAINING_LOG.set(self, log=self._log_without_records)
+        if self.args.torch_empty_cache_steps and self.state.global_step % self.args.torch_empty_cache_steps == 0:
+            clear_device_cache()
+        return loss
+
+    def _log_without_records(self, logs: dict[str, float], *more: Any, **named: Any) -> None:
+        """Stand in for the `log` of a subclass whose records of training are undone; those of evaluations are not."""
+        if self._will_share_metrics:
+            entries = len(self.state.log_history)
+            try:
+                return type(self).log(self, logs, *more, **named)
+            except (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
+                if len(self.state.log_history) > entries:
+                    raise
+                logger.debug("the subclass's log() needs the records of training: %r", error)
+        library_class = trl_class(self) or transformers.Trainer
+        library_class.log(self, logs, *more, **named)
+
+    @override
+    def _maybe_log_save_evaluate(self, *more: Any, **named: Any) -> None:
+        """Let all ranks do what a callback has asked of any, and save and stop after a signal."""
+        self._batches.clear()
+        if not self._is_started:
+            return super()._maybe_log_save_evaluate(*more, **named)
+        control = self.control
+        decision = self._agree()
+        if self._running.data_differ:  # the loop has counted this rank's own batches
+            counted = [self.current_flos, self.state.num_input_tokens_seen]
+            self.current_flos, self.state.num_input_tokens_seen = self._running.of_main(counted)
+        if decision.number:
+            control.should_evaluate = False
+            control.should_save = False
+        saves = control.should_save
+        is_due = control.should_log or control.should_evaluate or saves
+        super()._maybe_log_save_evaluate(*more, **named)
+        if is_due and not decision.number:  # callbacks have run, and a signal may have come meanwhile
+            decision = self._agree()
+        self._stop_if_signalled(decision)
+        if self._wants_snapshot or saves:  # a relaunch prefers a snapshot, which all hosts can reach
+            self._snapshot(background=True)
+        if self.control.should_training_stop:
+            self._running.synchronise()
+
+    def _agree(self) -> Decision:
+        wishes = {name: getattr(self.control, name) for name in _WISHES}
+        wishes["snapshot"] = self._snapshots is not None and self._snapshots.is_due
+        wished, decision = self._running.vote(wishes)
+        vars(self.control).update(dict.fromkeys(wished - {"snapshot"}, True))
+        self._wants_snapshot = "snapshot" in wished
+        self._follow_main()
+        return decision
+
+    def _stop_if_signalled(self, decision: Decision) -> None:
+        if decision.number:
+            self._snapshot(background=False)
+            if self._shares_output_dir:
+                self._save_checkpoint(self.model, None)
+                self.control = self.callback_handler.on_save(self.args, self.state, self.control)
+            self._running.stop(decision, self.state.global_step)
+
+
+class _SteppedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
+    """The optimiser as Trainer's loop sees it: the pipeline has made the step already."""
+
+    def __init__(self, trainer: TrainingMixin) -> None:
+        super().__init__(trainer._running.optimizer, device_placement=False)
+        self._trainer = trainer
+        patches.SKIPPED_STEP.original(trainer.accelerator, "_optimizers").append(self)
+
+    def step(self, closure: Any = None) -> None:
+        if not self._trainer._batches:
+            self._trainer._refuse_own_step()
+        patches.SKIPPED_STEP.set(self, _is_overflow=self._trainer._running.was_skipped)
+
+
+class _SaveOnSignal(transformers.TrainerCallback):
+    """Gives up an evaluation for a signal's checkpoint, since it may outlast the grace period."""
+
+    def __init__(self, trainer: TrainingMixin) -> None:
+        self._trainer = trainer
+
+    @override
+    def on_prediction_step(self, *_: Any, **__: Any) -> None:
+        trainer = self._trainer
+        if trainer.is_in_train and trainer._is_started:
+            _wished, decision = trainer._running.vote({})
+            trainer._stop_if_signalled(decision)

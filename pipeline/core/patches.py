@@ -1,0 +1,133 @@
+"""Every change that heturun makes to the modules, classes and objects of other libraries, with its reason.
+
+Search for a patch's name to find its code. `tests/project/test_patches.py` looks for changes that are missing here.
+The methods that `heturun.Trainer` overrides are no patches; `api/hf_trainer/checks.py` checks their signatures.
+"""
+
+from pipeline.core.patching import Patch
+
+# --- a worker's process, from its start
+
+IMPORT_HOOK = Patch(
+    "importlib",
+    "Loader.exec_module",
+    "A library is adapted when the script imports it, since the script may set its variables first.",
+)
+SINGLE_PROCESS_STATE = Patch(
+    "accelerate",
+    "PartialState.__init__ PartialState.distributed_type PartialState.backend PartialState.num_processes "
+    "PartialState.process_index PartialState.local_process_index",
+    "Accelerate takes RANK for a request to start data parallelism over all workers.",
+)
+MAIN_PROCESS_FIRST = Patch(
+    "accelerate",
+    "PartialState.main_process_first PartialState.local_main_process_first TrainingArguments.main_process_first",
+    "They need Accelerate's process group; without it, all ranks would fill a cache at once.",
+)
+DEVICE_OF_ARGUMENTS = Patch(
+    "transformers",
+    "TrainingArguments._setup_devices TrainingArguments._n_gpu",
+    "Without a process group, the arguments select GPU 0 and count all GPUs as their own.",
+)
+NO_FIRST_GPU = Patch(
+    "torch",
+    "cuda.set_device",
+    "TrainingArguments select GPU 0, which would leave every rank's context on it.",
+)
+
+# --- a Trainer's training
+
+ACCELERATOR = Patch(
+    "accelerate",
+    "Accelerator.prepare_model Accelerator.prepare_optimizer Accelerator.clip_grad_norm_ Accelerator.backward "
+    "Accelerator.wait_for_everyone",
+    "The pipeline places the model, runs the backward pass, clips and steps, and has the only process group.",
+)
+SKIPPED_STEP = Patch(
+    "accelerate",
+    "Accelerator._optimizers AcceleratedOptimizer._is_overflow",
+    "Trainer's loop asks them whether an update was skipped, and then holds the scheduler back.",
+)
+NO_JIT_CHECKPOINT = Patch(
+    "transformers",
+    "TrainingArguments.enable_jit_checkpoint",
+    "Its handler of SIGTERM would replace heturun's, which saves on all ranks together.",
+)
+GLOBAL_LOADER = Patch(
+    "transformers",
+    "Trainer.get_train_dataloader Trainer._train_batch_size Trainer.data_collator "
+    "TrainingArguments.per_device_train_batch_size",
+    "Every rank reads the global batch, and keeps its samples to collate micro-batches from.",
+)
+AS_PROCESS_ZERO = Patch(
+    "accelerate",
+    "PartialState.process_index",
+    "The index seeds the loader's processes, which all ranks need alike, and only process 0 writes Trainer's state.",
+)
+ONE_OPTIMIZER = Patch(
+    "transformers",
+    "Trainer.create_optimizer",
+    "The job needs the optimiser before the loop creates it, and an override may build a new one at every call.",
+)
+FOUR_BIT_SIZE = Patch(
+    "transformers",
+    "PreTrainedModel.num_parameters",
+    "It would count the 4-bit weights of other stages by half.",
+)
+GRADIENT_EVENTS = Patch(
+    "transformers",
+    "Trainer.training_step CallbackHandler.on_substep_end CallbackHandler.on_optimizer_step",
+    "Subclasses and callbacks may read gradients there, which the pipeline has cleared or not yet computed.",
+)
+GRADIENT_READS = Patch(
+    "torch",
+    "Parameter.grad",
+    "A missing gradient would pass for that of an unused weight, so reading one is refused.",
+)
+TRAINING_LOG = Patch(
+    "transformers",
+    "Trainer.log",
+    "What a subclass records or logs in compute_loss is of a part of the batch, and only on the last stage.",
+)
+LAST_STEP = Patch(
+    "transformers",
+    "TrainerState.global_step TrainerState.max_steps TrainerState.epoch",
+    "A loss is also tested as at the end of training, since the weight of a term may start at 0.",
+)
+TRL_RECORDS = Patch(
+    "trl",
+    "Trainer._metrics Trainer._total_train_tokens",
+    "TRL records one value per batch, while compute_loss runs once per micro-batch.",
+)
+
+# --- a Trainer's evaluation
+
+MAIN_METRICS = Patch(
+    "transformers",
+    "Trainer.evaluate Trainer.predict",
+    "All ranks must act on the same metrics, including those that a subclass adds after heturun's override.",
+)
+SHARED_EVALUATION = Patch(
+    "transformers",
+    "Trainer.prediction_step Trainer.preprocess_logits_for_metrics CallbackHandler.on_prediction_step",
+    "The pipelines divide the batches, and Trainer's loop then collects their results.",
+)
+
+# --- a Trainer's checkpoints and model
+
+SMALL_CHECKPOINT = Patch(
+    "transformers",
+    "Trainer.save_model Trainer._save_optimizer_and_scheduler TrainingArguments.output_dir "
+    "TrainingArguments.save_only_model TrainingArguments.push_to_hub",
+    "A snapshot needs Trainer's state without the weights, and no method writes just that.",
+)
+RENAMED_WEIGHTS = Patch(
+    "transformers",
+    "Trainer._issue_warnings_after_load",
+    "On a resume, Trainer skips the weights that save_pretrained has renamed, and only warns.",
+)
+MODEL_METHODS = Patch(
+    "transformers",
+    "PreTrainedModel.forward PreTrainedModel.generate PreTrainedModel.save_pretrained",
+    "Trainer and scripts call them on a model whose weights lie in several stages.",
+)

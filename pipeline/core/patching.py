@@ -1,0 +1,95 @@
+"""Replace attributes of other libraries, after checking that they exist. `patches.py` declares all such changes."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from types import ModuleType
+from typing import Any
+
+from pipeline.errors import UserError
+
+
+@dataclass(frozen=True)
+class Patch:
+    """A change to the modules, classes or objects of another library.
+
+    Attributes:
+        library: the name under which it is imported.
+        targets: the attributes, separated by spaces, each as `Owner.attribute`. The owner is only for the reader.
+        reason: why heturun cannot do without the change.
+        assigned_in: the files under `pipeline/` that assign the attributes themselves, instead of calling `set` or
+            `applied`. That is for code that runs for every tensor or layer.
+    """
+
+    library: str
+    targets: str
+    reason: str
+    assigned_in: str = ""
+
+    @property
+    def attributes(self) -> list[str]:
+        return [target.rpartition(".")[2] for target in self.targets.split()]
+
+    def check(self, owner: object, *names: str) -> None:
+        """Raise `UserError` if `owner` lacks one of these attributes; setting it would have no effect."""
+        declared = self.attributes
+        for name in names:
+            assert name in declared, f"{name} is not among {self.targets}"
+            # The class comes first, so that no property is evaluated.
+            if hasattr(type(owner), name) or hasattr(owner, name):
+                continue
+            target = self.targets.split()[declared.index(name)]
+            version = getattr(sys.modules.get(self.library), "__version__", "as installed")
+            raise UserError(
+                f"{self.library} {version} has no {target}, which heturun relies on; install a version that "
+                "docs/reference/limits.md lists as tested"
+            )
+
+    def original(self, owner: object, name: str) -> Any:
+        """Return an attribute that its replacement is going to call."""
+        self.check(owner, name)
+        return getattr(owner, name)
+
+    def set(self, owner: object, /, **values: Any) -> None:
+        """Give a module, class or object these attributes for good."""
+        self.check(owner, *values)
+        for name, value in values.items():
+            _assign(owner, name, value)
+
+    @contextmanager
+    def applied(self, owner: object, /, **values: Any) -> Iterator[None]:
+        """Give a module, class or object these attributes in the body."""
+        self.check(owner, *values)
+        with ExitStack() as undo:
+            for name, value in values.items():
+                restore = _restorer(owner, name)
+                _assign(owner, name, value)
+                undo.callback(restore)
+            yield
+
+
+def _assign(owner: object, name: str, value: Any) -> None:
+    if isinstance(owner, type | ModuleType) or _is_property(owner, name):
+        setattr(owner, name, value)
+    else:  # its `__setattr__` may register, forward or refuse the value
+        vars(owner)[name] = value
+
+
+def _restorer(owner: object, name: str) -> Callable[[], object]:
+    """Return a function that puts an attribute back as it is now."""
+    if _is_property(owner, name):
+        return partial(setattr, owner, name, getattr(owner, name))
+    if name in vars(owner):
+        return partial(_assign, owner, name, vars(owner)[name])
+    if isinstance(owner, type):
+        return partial(delattr, owner, name)
+    return partial(vars(owner).pop, name)
+
+
+def _is_property(owner: object, name: str) -> bool:
+    return inspect.isdatadescriptor(getattr(type(owner), name, None))
