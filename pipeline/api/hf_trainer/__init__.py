@@ -1,4 +1,4 @@
-"""`heturun.Trainer`: the Trainer of transformers, whose steps run in a `heturun.Pipeline`."""
+"""`heturun.Trainer`: the Trainer of transformers, whose steps run on the stages and pipelines of a job."""
 
 from importlib.util import find_spec
 

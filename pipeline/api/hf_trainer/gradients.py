@@ -16,6 +16,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from pipeline.api.loop_job import LoopJob
+from pipeline.api.own_module import replaced
 from pipeline.core import patches
 from pipeline.errors import UserError
 
@@ -32,10 +34,46 @@ NOT_AVERAGED = (
 _HOUSEKEEPING = ("zero_grad", "_apply")  # torch's methods that only clear or move a gradient
 
 
-def attach(gradients: Gradients) -> None:
-    """Give parameters these gradients."""
-    for parameter, gradient in gradients:
-        parameter.grad = gradient
+class UpdateGradients:
+    """Keeps the gradients of a job's last update for the callbacks, where a rank has all of them."""
+
+    def __init__(self, loop: LoopJob) -> None:
+        self._loop = loop
+        self._kept: Gradients = ()
+        self._shown: Gradients = ()
+
+    def _why_missing(self) -> str | None:
+        if self._loop.is_split:
+            return IN_STAGES
+        if self._loop.worker.collectives.is_elastic and self._loop.world.num_pipelines > 1:
+            return NOT_AVERAGED
+        return None
+
+    def keep_next(self) -> None:
+        """Keep those of the update that is about to run."""
+        if self._why_missing() is None:
+            self._loop.worker.stage.on_gradients = self._keep
+
+    def _keep(self, by_slot: Sequence[Tensor | None]) -> None:
+        self._kept = list(zip(self._loop.worker.stage.weights.parameters, by_slot, strict=True))
+
+    @contextmanager
+    def showing(self) -> Iterator[None]:
+        """Let the body read them, or refuse it when it tries. Trainer's loop clears them."""
+        why = self._why_missing()
+        if why is not None:
+            with refusing_reads(self._loop.model, "a callback's on_optimizer_step", why):
+                yield
+            return
+        with replaced(self, _shown=self._kept):
+            self._kept = ()
+            self.attach()
+            yield
+
+    def attach(self) -> None:
+        """Give the parameters the gradients that are being shown, if any."""
+        for parameter, gradient in self._shown:
+            parameter.grad = gradient
 
 
 @contextmanager

@@ -1,0 +1,91 @@
+"""The other ranks of a Trainer's job, with which this one compares and shares values."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch.distributed as dist
+
+from pipeline.api.hf_trainer.exchange import BatchGroup, combine
+from pipeline.api.loop_job import LoopJob
+from pipeline.core.log import get_logger, logging_rank
+from pipeline.errors import PeerLost
+from pipeline.replicas.collectives import StaticCollectives
+from pipeline.replicas.elastic_collectives import ElasticCollectives
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS
+from pipeline.train.evaluation.last_stages import transfer
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+
+class Peers:
+    """One rank's exchanges with the others in a job that has started. All ranks construct it and call each method.
+
+    Attributes:
+        batch_group: the ranks that can use one rank's batches: all, or a pipeline of an elastic job.
+    """
+
+    def __init__(self, loop: LoopJob) -> None:
+        self._loop = loop
+        self._world = loop.world
+        self._has_warned: set[str] = set()
+        self.batch_group = self._make_batch_group()
+
+    def _make_batch_group(self) -> BatchGroup:
+        world = self._world
+        if world.size == 1 or self._loop.worker.collectives.is_elastic:
+            ranks = tuple(world.placement.ranks_of(world.pipeline))
+            return BatchGroup(world, world.pipeline_group(), ranks, source=ranks[0])
+        return BatchGroup(world, dist.group.WORLD, tuple(range(world.size)), source=self.of_main(world.rank))
+
+    def warn_once(self, text: str) -> None:
+        """Print a warning on the main rank, unless it has been printed."""
+        if text not in self._has_warned:
+            self._has_warned.add(text)
+            with logging_rank(0 if self._loop.is_main else -1):
+                logger.warning(f"warning: {text}")
+
+    def add_up(self, values: Mapping[str, float]) -> dict[str, float]:
+        total = self._loop.worker.collectives.sum_over_all(dict(values))
+        self._check_connected()  # else `total` is this rank's alone
+        return total
+
+    def combine(self, value: Any, reduce: Callable[[list[Any]], Any]) -> Any:
+        """Return what `reduce` makes of the live ranks' JSON values."""
+        try:
+            return combine(self._loop.worker.collectives, value, reduce)
+        except DEFERRED_ERRORS:
+            self._loop.has_failed = True
+            self._check_connected()
+            raise
+
+    def _check_connected(self) -> None:
+        collectives = self._loop.worker.collectives
+        if isinstance(collectives, ElasticCollectives):
+            client = collectives.elastic_group.client
+            if client.fenced or client.failure is not None:
+                self._loop.has_failed = True
+                raise client.failure or PeerLost(
+                    f"pipeline {self._world.pipeline} was declared lost, and cannot rejoin a Trainer"
+                )
+
+    def are_alike(self, value: Any) -> bool:
+        """Return whether all ranks have the same JSON value."""
+        return bool(self.combine(value, lambda values: all(other == values[0] for other in values)))
+
+    def of_main(self, value: Any) -> Any:
+        """Return the main rank's JSON value; the lowest rank's, if that one has just been lost."""
+
+        def choose(rows: list[Any]) -> Any:
+            return next((row for row in rows if row["is_main"]), rows[0])["value"]
+
+        return self.combine({"is_main": self._loop.is_main, "value": value}, choose)
+
+    def from_pipeline(self, source: int, value: Any) -> Any:
+        """Return the nested host tensors that this stage has in one pipeline of a static job."""
+        collectives = self._loop.worker.collectives
+        assert isinstance(collectives, StaticCollectives)
+        if not self._world.placement.is_rectangle:  # all stages of a pipeline have the same
+            return transfer(value, dist.group.WORLD, source=self._world.rank_of(source, 0))
+        return transfer(value, collectives.column(), source=source)

@@ -1,0 +1,224 @@
+"""The updates of a Trainer: its global batches as this pipeline's micro-batches, and the loss of them all."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+from pipeline.api.hf_trainer.batches import Division, Part, Step, shares
+from pipeline.api.hf_trainer.differing_data import TrainingData, Verdict, judge
+from pipeline.api.hf_trainer.exchange import digest
+from pipeline.api.hf_trainer.gradients import UpdateGradients
+from pipeline.api.hf_trainer.loss import TrainerLoss
+from pipeline.api.hf_trainer.loss_mean import Mean, MeanTest
+from pipeline.api.hf_trainer.peers import Peers
+from pipeline.api.hf_trainer.step_report import StepReport, StepSummary, summarise
+from pipeline.api.hf_trainer.trl_metrics import Numbers, sizes_of
+from pipeline.api.lockstep import checksum
+from pipeline.api.loop_job import LoopJob
+from pipeline.cluster.world import World
+from pipeline.core.log import get_logger
+from pipeline.errors import UserError
+from pipeline.models.tensor_access import tensors_in
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+
+_CHECKED_ELEMENTS = 1 << 16
+
+
+class LocalUpdate(NamedTuple):
+    """One pipeline's part of an update: its micro-batches, their mean loss, and TRL's metrics by micro-batch number."""
+
+    parts: list[Part]
+    loss: float
+    metrics: Mapping[int, Numbers]
+
+
+class Updates:
+    """Makes the updates of a job that has started; all ranks call each method.
+
+    Args:
+        test: has run, and has found `mean` on the main rank.
+        accumulate: the batches of a full update.
+        must_split: whether the user has asked for micro-batches, even if they change the loss.
+
+    Attributes:
+        live: the pipelines that have made the last update.
+        was_skipped: whether it was left out after an overflow.
+    """
+
+    def __init__(
+        self,
+        loop: LoopJob,
+        loss: TrainerLoss,
+        peers: Peers,
+        test: MeanTest,
+        mean: Mean,
+        *,
+        accumulate: int,
+        must_split: bool,
+    ) -> None:
+        self.live = list(range(loop.world.num_pipelines))
+        self.was_skipped = False
+        self._loop = loop
+        self._world = loop.world
+        self._loss = loss
+        self._peers = peers
+        self._mean = mean
+        self._labels = test.labels
+        self._division = Division(test.count_of(mean), min_samples=loop.worker.least_samples)
+        self._accumulate = accumulate
+        self._must_split = must_split
+        self._microbatch_numbers = itertools.count()
+        self._compared_data: TrainingData | None = None
+        self._verdict: Verdict | None = None  # on those data, if they differ between the ranks
+        loop.worker.max_microbatches = loop.worker.settings.num_microbatches * accumulate
+        if self._divides_batches and loss.has_labels and mean not in (Mean.NONE, Mean.ROUTER):
+            logger.info(f"the loss of a batch is {mean.value}; if not, set trainer.loss_is_mean_over")
+
+    @property
+    def _divides_batches(self) -> bool:
+        return self._loop.worker.settings.num_microbatches * self._world.num_pipelines > 1
+
+    def run(self, step: Step, data: TrainingData, gradients: UpdateGradients) -> LocalUpdate:
+        """Make this pipeline's part of an update, inside `LoopJob.call`.
+
+        Raises:
+            UserError: before the first update on `data`, if the ranks' data differ in a way that cannot be trained on.
+        """
+        loop = self._loop
+        worker = loop.worker
+        loop.before_step(loop.settings.global_batch_size(self._world.num_pipelines) * self._accumulate)
+        if data is not self._compared_data:
+            self._compare_data(data, step)
+        parts = self._own_parts(step)
+        weighed = loop.started.data.weigh([(part.microbatch, part.samples) for part in parts])
+        inputs, weights = zip(*weighed, strict=True)
+        gradients.keep_next()
+        skipped_before = worker.stage.skipped_updates
+        worker.begin_own_batches()
+        with self._loss.collecting_metrics() as metrics:
+            loss = worker.step(inputs, weights)["loss"]
+        self.was_skipped = worker.stage.skipped_updates > skipped_before
+        return LocalUpdate(parts, loss, metrics)
+
+    def join(self, step: Step, data: TrainingData, update: LocalUpdate) -> float:
+        """Return the loss of the global batches, and give the trainer their records."""
+        report = self._report(step, update.parts, update.loss, update.metrics)
+        summary = StepSummary(*self._peers.combine(report, partial(summarise, trl_metrics=self._loss.trl_metrics)))
+        self.live = summary.live
+        self._record(summary)
+        if summary.batches_differ and not self.data_differ:
+            problem = self._judge(data).refusal
+            if problem:
+                self._peers.warn_once(problem)  # a refusal now would lose the steps so far
+        return summary.loss
+
+    def _own_parts(self, step: Step) -> list[Part]:
+        """Return this pipeline's micro-batches."""
+        splits = self._may_split(step)
+        if self._verdict is None or not self._verdict.is_shared:
+            return self._parts_of(self._world.pipeline, step, splits=splits)
+        all_parts = [self._parts_of(pipeline, step, splits=splits) for pipeline in range(self._world.num_pipelines)]
+        return list(self._peers.batch_group.share(all_parts)[self._world.pipeline])
+
+    def _may_split(self, step: Step) -> bool:
+        """Whether a pipeline's share of this step's batches runs in several micro-batches; warns if it is no mean."""
+        is_mean = self._mean not in (Mean.NONE, Mean.ROUTER)
+        if self._mean is Mean.EVEN_BATCHES:
+            is_mean = all(map(self._division.is_even, step.batches))
+        if not is_mean and self._divides_batches:
+            is_split = self._must_split and self._loop.worker.settings.num_microbatches > 1
+            self._peers.warn_once(_not_a_mean(self._mean, self._world, is_split=is_split))
+        return is_mean or self._must_split
+
+    def _parts_of(self, pipeline: int, step: Step, *, splits: bool) -> list[Part]:
+        settings = self._loop.settings
+        sizes = [
+            settings.batch_size_of(index) if index in self.live else 0 for index in range(self._world.num_pipelines)
+        ]
+        count = settings.microbatches_of(pipeline) if splits else 1  # a checkpoint may change it
+
+        # The live pipelines take over the samples of the lost ones.
+        growth = math.ceil(settings.global_batch_size(self._world.num_pipelines) / sum(sizes))
+        division = replace(self._division, parts=count * growth)
+        return division.microbatches(step, lambda size: shares(range(size), sizes)[pipeline], self._microbatch_numbers)
+
+    def _report(self, step: Step, parts: Sequence[Part], loss: float, metrics: Mapping[int, Numbers]) -> StepReport:
+        weight = None
+        sizes: list[tuple[int, int, Numbers]] = []
+        if self._world.stage == 0:
+            weight = sum(float(part.microbatch["weight"]) for part in parts)
+            for part in parts:
+                if self._loss.trl_metrics is not None and part.batch is not None:
+                    part_sizes = sizes_of(part.microbatch["inputs"], part.samples, self._labels)
+                    sizes.append((int(part.microbatch["number"]), part.batch, part_sizes))
+        return StepReport(
+            pipeline=self._world.pipeline,
+            loss=loss,
+            weight=weight,
+            checksum=checksum(tensors_in(sorted(step.batches[0].inputs.items())), limit=_CHECKED_ELEMENTS),
+            left_out=sorted(self._loss.left_out),
+            sizes=sizes,
+            metrics=list(metrics.items()),
+        )
+
+    def _record(self, summary: StepSummary) -> None:
+        """Give the trainer what its `compute_loss` would have recorded, and warn of what is missing."""
+        if self._loss.trl_metrics is not None:
+            for metrics in summary.trl_metrics:
+                self._loss.trl_metrics.record(metrics)
+        self._loss.left_out.update(summary.left_out)
+        if summary.left_out:
+            names = ", ".join(f"self.{name}" for name in summary.left_out)
+            self._peers.warn_once(
+                f"what compute_loss records in training ({names}) is undone, and left out of the log with all else "
+                "that the subclass's log() adds in training, since it runs on parts of a batch and ends on the last "
+                "stage only"
+            )
+
+    # --- data that differ between the ranks
+
+    @property
+    def data_differ(self) -> bool:
+        """Whether the ranks have loaded different training batches."""
+        return self._verdict is not None
+
+    def _compare_data(self, data: TrainingData, step: Step) -> None:
+        self._verdict = None
+        if self._world.size > 1:
+            first_batch = digest(step.batches[0].inputs)
+            if not self._peers.are_alike([first_batch, data.describe_loop()]):
+                problem = self._judge(data).refusal
+                if problem:
+                    raise UserError(problem)
+        self._compared_data = data
+
+    def _judge(self, data: TrainingData) -> Verdict:
+        source = None if self._loop.worker.collectives.is_elastic else self._peers.batch_group.source
+        description = data.describe_loop() | data.describe_samples()
+        verdict = Verdict(
+            *self._peers.combine(description, partial(judge, source=source, pipelines=self._world.num_pipelines))
+        )
+        if verdict.warning is not None:
+            self._peers.warn_once(verdict.warning)
+        self._verdict = verdict
+        return verdict
+
+
+def _not_a_mean(mean: Mean, world: World, *, is_split: bool) -> str:
+    clauses = [f"the loss of a batch is {mean.value}"]
+    if is_split:
+        clauses.append("it is averaged over --microbatches nevertheless")
+    else:
+        batch = "any other batch" if mean is Mean.EVEN_BATCHES else "a batch"
+        clauses.append(f"so each pipeline runs its share of {batch} as one micro-batch, unless you give --microbatches")
+    if world.num_pipelines > 1:
+        clauses.append("as under DDP, it differs from the loss of the global batch")
+    clauses.append("trainer.loss_is_mean_over states what it is a mean of")
+    return "; ".join(clauses)

@@ -1,0 +1,190 @@
+"""What `heturun.Pipeline` makes of the data sets and batches that it is given. The first of them start the job."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from pipeline.api.cut import trial_conditions
+from pipeline.api.evaluation import (
+    as_batch,
+    first_batch,
+    loss_without_labels,
+    output_split,
+    validation_split,
+)
+from pipeline.api.generation import labelled_prompt
+from pipeline.api.loop_data import LoopData, split_batch
+from pipeline.api.loop_job import LoopJob
+from pipeline.api.loop_passes import Passes
+from pipeline.core.log import get_logger
+from pipeline.datasets.base import Split
+from pipeline.datasets.user_batches import BatchSource, UserData, prepare_data, prepare_own_batches
+from pipeline.errors import UserError
+from pipeline.loading.collate import Collate, Collator
+from pipeline.loading.counting import Count
+from pipeline.loading.seeding import TRAIN, VALIDATION
+from pipeline.models.replay.batch import Loss
+from pipeline.train.checks.data import check_same_data
+from pipeline.train.plan import Evaluation
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+
+class LoopInputs:
+    """Opens data sets and splits batches. The keywords are the arguments of `Pipeline`.
+
+    Attributes:
+        predicts_only: whether the model was cut on a batch without labels.
+    """
+
+    def __init__(
+        self,
+        job: LoopJob,
+        passes: Passes,
+        *,
+        loss: Loss | None,
+        count: Count | None,
+        collate: Collate | None,
+        example: Any,
+        evaluation: Evaluation,
+    ) -> None:
+        self.evaluation = evaluation
+        self.predicts_only = False
+        self._job = job
+        self._passes = passes
+        self._loss = loss
+        self._count = count
+        self._collate = collate
+        self._example = example
+        self._conditions = trial_conditions(job.settings, job.world)
+        self._data: dict[str, LoopData] = {}  # the latest for each purpose
+        self._has_warned_unsplit = False
+
+    @property
+    def training_data(self) -> Any:
+        """The data set that `Pipeline.batches` was given last, if any."""
+        return self._data["batches"].data if "batches" in self._data else None
+
+    def open(self, data: Any, collate: Collate | None, action: str, name: str = "") -> LoopData:
+        """Return the readers of a data set. A new one is compared between the ranks, and the first starts the job."""
+        collate = collate or self._collate
+        split = TRAIN if action == "batches" else VALIDATION
+        key = action + name
+        self.check_has_loss(action)
+        if key in self._data and self._data[key].is_for(data, collate):
+            return self._data[key]
+        self._job.files.note_collator(collate)
+        collator = Collator(collate, self._job.model if self._loss is None else None, self.evaluation.label_names)
+        source = BatchSource(data, collator, seed=self._job.settings.seed, split=split)
+        if not len(source):
+            raise UserError(f"pipe.{action} was given no samples; give a data set that has some")
+        if not self._job.is_started and action == "predict":
+            self.start_for_prediction(first_batch(source))
+        if not self._job.is_started:
+            self._start(self._prepare(data, collate))
+        self._passes.make_way_for(action)
+        self._job.agree(f"{action} with new data")
+        loop_data = LoopData(data, collate, source, self._split_of(source, action))
+        if split == TRAIN:
+            task = replace(self._job.worker.task, train=loop_data.split)
+        else:
+            task = replace(self._job.worker.task, val=loop_data.split)
+        check_same_data(task, self._job.worker.collectives)
+        if split == TRAIN:
+            self._job.checkpoints.note_data(self._job.worker, loop_data.split)
+        self._data[key] = loop_data
+        return loop_data
+
+    def _split_of(self, source: BatchSource, action: str) -> Split:
+        data = self._job.started.data
+        evaluation = self.evaluation
+        if action == "evaluate":
+            return validation_split(
+                data, source, evaluation, called="the data set of pipe.evaluate", remedy="call pipe.predict"
+            )
+        if action == "predict":
+            return output_split(data, source, evaluation.label_names)
+        return data.split(source)
+
+    def microbatches(self, batch: Any) -> list[tuple[Any, int]]:
+        """Return the micro-batches of a step, with their numbers of samples."""
+        microbatches = self._job.settings.microbatches_of(self._job.world.pipeline)
+        min_samples = self._job.worker.least_samples
+        parts = split_batch(batch, microbatches, min_samples=min_samples, origin=self._passes.batch)
+        if len(parts) != 1 or self._has_warned_unsplit:
+            return parts
+        _, samples = parts[0]
+        possible_parts = min(microbatches, samples // min_samples)
+        if possible_parts > 1:
+            self._has_warned_unsplit = True
+            logger.warning(
+                "a batch runs as one micro-batch, since it is not clear which of its values belong to each sample; "
+                "give each tensor one row per sample, or use heturun.fit, which collates each micro-batch by itself"
+            )
+        return parts
+
+    def check_has_loss(self, action: str) -> None:
+        """Raise `UserError` if the action needs a loss, and the model was cut without one."""
+        if self.predicts_only and action != "predict":
+            raise UserError(
+                f"pipe.{action} needs the loss, but the model was cut on data without labels; call pipe.batches or "
+                "pipe.evaluate first, or give Pipeline example=, a batch with labels"
+            )
+
+    # --- starting the job
+
+    def _prepare(self, data: Any, collate: Collate | None) -> UserData:
+        self._job.prepare_for_trials()
+        return prepare_data(
+            self._job.model,
+            data,
+            loss=self._loss,
+            count=self._count,
+            collate=collate,
+            label_names=self.evaluation.label_names,
+            seed=self._job.settings.seed,
+            microbatch_size=self._job.settings.batch_size,
+            example=self._example,
+            conditions=self._conditions,
+        )
+
+    def start_on_batch(self, batch: Any) -> None:
+        """Start on a batch of the user's own."""
+        parts, sizes = zip(*split_batch(batch, self._job.settings.num_microbatches, min_samples=2), strict=True)
+        self._job.prepare_for_trials()
+        prepared = prepare_own_batches(
+            self._job.model,
+            parts,
+            loss=self._loss,
+            count=self._count,
+            example=self._example,
+            conditions=self._conditions,
+        )
+        self._start(replace(prepared, own_batch_size=sum(sizes)))
+
+    def start_for_prediction(self, batch: Any) -> bool:
+        """Start on `example`, or else without a loss, if this first batch has no labels; return whether that is so."""
+        batch = as_batch(batch, None)
+        self._job.prepare_for_trials()
+        stand_in = loss_without_labels(self._job.model, self._loss, batch, self._conditions)
+        if stand_in is None:
+            return False
+        if self._example is None:
+            self._loss = stand_in
+            self._count = None
+            self.predicts_only = True
+            self.evaluation = replace(self.evaluation, compute_metrics=None, label_names=None)
+        self.start_on_batch(batch)
+        return True
+
+    def start_on_prompt(self, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
+        """Start on `example`, or else on the arguments of `generate`."""
+        example = self._example
+        if example is None:
+            example = labelled_prompt(self._job.model, self._loss, args, kwargs)
+        self.start_on_batch(example)
+
+    def _start(self, prepared: UserData) -> None:
+        self._job.start(prepared, loss=self._loss, evaluation=self.evaluation)

@@ -1,0 +1,275 @@
+"""One process's part in a job whose loop is the caller's: that of `heturun.Pipeline`, or of a Trainer.
+
+    the model is whole ── start ──► it is cut, and the ranks are connected (`LoopRank`) ── close ──► the job has ended
+
+The model can be cut only when the first data arrive. A checkpoint that is loaded earlier waits until then.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
+
+from pipeline.api.cut import prepare_for_trials, stored_weights
+from pipeline.api.final_weights import copy_weights
+from pipeline.api.fit import check_start
+from pipeline.api.job import chief_host
+from pipeline.api.loop_checkpoints import LoopCheckpoints, kept_group_options
+from pipeline.api.loop_options import check_loop_launcher
+from pipeline.api.loop_rank import EXPORT, GENERATE, LoopRank
+from pipeline.api.model_files import ModelFiles, checked_processing_class, load_exported
+from pipeline.api.result import Result
+from pipeline.checkpointing.pretrained import fill_module
+from pipeline.checkpointing.resume import ResumeState
+from pipeline.cluster.world import World
+from pipeline.core.log import logging_rank
+from pipeline.datasets.user_batches import UserData
+from pipeline.errors import UserError
+from pipeline.models.global_rng import kept_torch_generators
+from pipeline.models.modes import training_mode
+from pipeline.models.replay.batch import Loss
+from pipeline.models.replay.meta import Stored
+from pipeline.settings import Settings
+from pipeline.stage.optim.user import UserOptimizer
+from pipeline.train.choices.microbatches import with_stored_microbatches
+from pipeline.train.loop.stepped import SteppedWorker
+from pipeline.train.plan import Evaluation
+
+
+class LoopJob:
+    """Starts, steps, saves and ends the job. Unless noted, all ranks call each method, inside `call`.
+
+    Args:
+        check: whether to compare the cut model with the whole one.
+        close: the caller's way to `close`, for the end of the script.
+
+    Attributes:
+        resume: the checkpoint that was loaded last.
+        has_failed: set it if the other ranks must not be waited for any more.
+
+    Raises:
+        UserError: the model or the launcher does not fit such a loop.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: UserOptimizer,
+        settings: Settings,
+        world: World,
+        *,
+        files: ModelFiles,
+        check: bool,
+        close: Callable[[], None],
+    ) -> None:
+        check_loop_launcher(world)
+        check_start(model, settings, world)
+        self.model = model
+        self.settings = settings
+        self.world = world
+        self.files = files
+        self.checkpoints = LoopCheckpoints(optimizer, settings)
+        self.resume: ResumeState | None = None
+        self.is_closed = False
+        self.has_failed = False
+        self._optimizer = optimizer
+        self._check = check
+        self._close_caller = close
+        self._given_microbatches = settings.microbatches
+        self._started: LoopRank | None = None
+        self._stored: Stored | None = None  # the weights of a model on the meta device, until the start
+
+    @property
+    def is_started(self) -> bool:
+        return self._started is not None
+
+    @property
+    def is_split(self) -> bool:
+        """Whether it has started, and any pipeline has several stages."""
+        return self.is_started and max(self.world.placement.depths) > 1
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it has started, and has neither ended nor failed."""
+        return self.is_started and not self.is_closed and not self.has_failed
+
+    @property
+    def started(self) -> LoopRank:
+        """What exists once the job has started."""
+        assert self._started is not None
+        return self._started
+
+    @property
+    def worker(self) -> SteppedWorker:
+        return self.started.trainer
+
+    @property
+    def steps(self) -> int:
+        """The number of optimiser steps so far. Between two passes it is the same on all ranks."""
+        if self._started is not None:
+            return self.worker.steps
+        return 0 if self.resume is None else self.resume.updates
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this is the one process that should print, the lowest live rank on the chief's host."""
+        world = self.world
+        chief = chief_host(self.world)
+        live: Iterable[int] = range(world.num_pipelines)
+        if self._started is not None:
+            live = self.worker.replicas.participants().live
+        ranks = (rank for pipeline in live for rank in world.placement.ranks_of(pipeline))
+        return world.rank == min(ranks, key=lambda rank: (world.places[rank].host != chief, rank), default=None)
+
+    @contextmanager
+    def call(self) -> Iterator[None]:
+        """Run a method of the caller; after an error other than the user's, no other rank is waited for."""
+        if self.is_closed:
+            raise UserError("this Pipeline is closed; call its methods before close(), or inside its `with` block")
+        try:
+            with logging_rank(self.world.rank), kept_torch_generators(self.world.device), training_mode(self.model):
+                if self._started is not None:
+                    self.worker.stage.weights.accept_changes()
+                yield
+                if self._started is not None:
+                    self._started.hide_borrowed_weights()
+        except UserError:
+            raise
+        except BaseException:
+            self.has_failed = True
+            raise
+
+    # --- the start
+
+    def prepare_for_trials(self) -> None:
+        """Let a model on the meta device run trial forwards; needs no other rank."""
+        if self._stored is None:
+            self._stored = prepare_for_trials(self.model, self.settings)
+
+    def start(self, prepared: UserData, *, loss: Loss | None, evaluation: Evaluation) -> None:
+        """Cut the model on the example of `prepared`, connect the ranks, and load the state to start from."""
+        settings = self._resumed_settings()
+        self.prepare_for_trials()
+        self._started = LoopRank(
+            self.model,
+            self._optimizer,
+            prepared,
+            loss=loss,
+            stored=self._stored,
+            check=self._check,
+            evaluation=evaluation,
+            files=self.files,
+            settings=settings,
+            world=self.world,
+        )
+        self._stored = None
+        self._load_state()
+        if self.world.size > 1 or settings.trace:
+            atexit.register(self._close_at_exit)
+
+    def _resumed_settings(self) -> Settings:
+        """Return the settings as they were given, with the micro-batches of a checkpoint that was loaded."""
+        stored = {} if self.resume is None else self.resume.settings
+        given = replace(self.settings, microbatches=self._given_microbatches)
+        return with_stored_microbatches(given, stored, workers=max(self.world.placement.depths))
+
+    def _load_state(self) -> None:
+        worker = self.worker
+        microbatches = self._resumed_settings().microbatches or worker.settings.microbatches
+        self.settings = replace(self.settings, microbatches=microbatches)
+        if microbatches != worker.settings.microbatches:
+            batches = worker.max_microbatches // worker.settings.num_microbatches  # in one step
+            worker.settings = replace(worker.settings, microbatches=microbatches)
+            worker.max_microbatches = batches * worker.settings.num_microbatches
+        with kept_group_options(self._optimizer.optimizer):  # `load` has set them, and the user may have since
+            worker.load(self.resume)
+
+    def fill_whole_model(self) -> None:
+        """Give the model that is not cut yet the weights that it is to start from."""
+        if self.resume is not None:
+            copy_weights(self.model, self.checkpoints.weights(self.resume))
+        elif self.settings.init is not None:
+            stored = stored_weights(self.model, self.settings.init, partial=self.settings.init_partial)
+            fill_module(self.model, stored)
+
+    # --- a step
+
+    def before_step(self, global_batch: int) -> None:
+        """Agree on a step, which has `global_batch` samples on all pipelines if it is a full one."""
+        self.checkpoints.note_step(self.worker, global_batch)
+        self.started.before_step()
+
+    # --- between two steps
+
+    def check_started(self, action: str) -> None:
+        """Raise `UserError` if the model is not cut yet."""
+        if not self.is_started:
+            raise UserError(f"pipe.{action} was called before the model was cut; train or evaluate first")
+
+    def agree(self, action: str) -> None:
+        """Wait until all live ranks are about to take this action; see `LoopRank.agree`."""
+        self.check_started(action)
+        self.started.agree(action)
+
+    def save(self, directory: str | os.PathLike[str], scheduler: LRScheduler | None = None) -> None:
+        """Add a checkpoint to a directory."""
+        self.agree("save")
+        self.checkpoints.save(self.worker, Path(directory).expanduser(), scheduler)
+
+    def load(self, directory: str | os.PathLike[str], scheduler: LRScheduler | None = None) -> ResumeState:
+        """Continue from the newest checkpoint in a directory, and return that."""
+        if self.is_started:
+            self.agree("load")
+        self.resume = self.checkpoints.read(Path(directory).expanduser(), scheduler)
+        if self.is_started:
+            self._load_state()
+        return self.resume
+
+    def load_weights(self, path: str | os.PathLike[str]) -> None:
+        """Read this stage's weights from an export."""
+        if self.is_started:
+            self.agree("load_weights")
+        elif self.resume is not None or self.settings.init is not None:
+            raise UserError("pipe.load_weights would be undone by init= or pipe.load; train or evaluate first")
+        load_exported(self.model, Path(path).expanduser())
+
+    def export(self, path: str | os.PathLike[str], processing_class: Any = None) -> None:
+        """Write the weights. Ranks that do not call it take part at their next call."""
+        if checked_processing_class(processing_class) is not None:
+            self.files.processing_class = processing_class
+        if not self.is_started and self.resume is not None:
+            weights = self.checkpoints.weights(self.resume) if self.is_main else None
+            result = Result(settings=self.settings, _weights=weights, _model=self.model)
+            result.export(path, processing_class=self.files.processing_class)
+        else:
+            self.check_started("export")
+            self.started.agree(EXPORT + os.fspath(path))
+
+    def join_export(self) -> None:
+        """Take part in another rank's export, on a rank that waits to generate."""
+        self.started.agree(GENERATE)
+
+    # --- the end
+
+    def close(self) -> None:
+        """Wait for the other ranks and leave the job; not inside `call`."""
+        atexit.unregister(self._close_at_exit)
+        if self.is_running:
+            with self.call():
+                self.agree("close or have ended")
+                self.started.close()
+        self.is_closed = True
+
+    def _close_at_exit(self) -> None:
+        if getattr(sys, "last_value", None) is None:  # else the script has failed
+            with suppress(UserError):  # the ranks that are still running raise it
+                self._close_caller()
