@@ -11,7 +11,7 @@ from pipeline.checkpointing.resume import ResumeState
 from pipeline.errors import UserError
 from pipeline.loading.seeding import generator_lock
 from pipeline.loading.user_sampler import Loaded, SamplerOrder
-from pipeline.replicas.collectives import Collectives
+from pipeline.replicas.collectives import Collectives, text_of_one_rank
 from pipeline.settings import Settings
 from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.plan import sampler_order
@@ -69,25 +69,9 @@ def share_run(trainer: FitLoop) -> None:
 def share_pass(order: SamplerOrder, epoch: int, collectives: Collectives, is_main: Callable[[], bool]) -> None:
     """Give all ranks of a `Pipeline` the main rank's order of an epoch."""
     epochs = range(epoch, epoch + 1)
-    while not order.share(epochs, draws=is_main(), from_drawer=partial(_from_any, collectives)):
+    while not order.share(epochs, draws=is_main(), from_drawer=partial(text_of_one_rank, collectives)):
         collectives.barrier()  # the main rank was lost, and another is now
     _check(order, epochs, collectives)
-
-
-def _from_any(collectives: Collectives, value: Any) -> str | None:
-    """Return the string that one rank gives, or raise its `UserError`; None if no live rank gives any."""
-    # `first_problem` carries one string, so its first character says whether the rest is an error.
-    sent = None
-    if isinstance(value, UserError):
-        sent = f"1{value}"
-    elif value is not None:
-        sent = f"0{value}"
-    received = collectives.first_problem(sent)
-    if received is None:
-        return None
-    if received[0] == "1":
-        raise UserError(received[1:])
-    return received[1:]
 
 
 def _check(order: SamplerOrder, epochs: range, collectives: Collectives) -> None:

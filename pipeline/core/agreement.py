@@ -69,9 +69,10 @@ def decode_record(record_class: type[Record], values: Any) -> Record:
         UntrustedMessage: the values do not have these types.
     """
     try:
-        return msgspec.convert(values, record_class, str_keys=True)
+        record: Record = msgspec.convert(values, record_class, str_keys=True)
     except msgspec.ValidationError as error:
         raise UntrustedMessage(f"the ranks' values make no {record_class.__name__}: {error}") from None
+    return record
 
 
 @cache

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Annotated, Any, NamedTuple, Protocol
 
 import torch.distributed as dist
@@ -19,7 +20,7 @@ import torch.distributed as dist
 from pipeline.cluster.json_collectives import broadcast_value, gather_values
 from pipeline.cluster.world import World
 from pipeline.core.agreement import Fold, Record, decode_record, encode_record, fold_records
-from pipeline.errors import UserError
+from pipeline.errors import Fenced, UserError
 from pipeline.report.training_log import MetricsExchange, SynchronousExchange
 
 
@@ -39,6 +40,15 @@ class Done(NamedTuple):
     """Whether the rank that was to do something for all has done it, and was not lost meanwhile."""
 
     is_done: Annotated[bool, Fold.ANY]
+
+
+class _MainRank(NamedTuple):
+    candidate: Annotated[tuple[bool, int] | None, Fold.MIN]  # whether it is away from the chief's host, and its rank
+
+
+class _Outcome(NamedTuple):
+    text: Annotated[str | None, Fold.FIRST] = None
+    error: Annotated[str | None, Fold.FIRST] = None
 
 
 class Collectives(Protocol):
@@ -254,3 +264,33 @@ class StaticCollectives:
 
     def generations(self) -> tuple[int, Mapping[int, int]]:
         return 0, {}
+
+
+def main_rank(collectives: Collectives, chief: str | None, *, is_candidate: bool = True) -> int | None:
+    """Agree on the lowest live candidate on the `chief` host, else the lowest; None if there is no candidate.
+
+    A rank that is cut off from the job knows only of itself.
+    """
+    world = collectives.world
+    local = _MainRank(None)
+    if is_candidate:
+        is_away = world.places[world.rank].host != chief
+        local = _MainRank((is_away, world.rank))
+    chosen = collectives.agree(local, if_cut_off=local).candidate
+    if chosen is None:
+        return None
+    _, rank = chosen
+    return rank
+
+
+def text_of_one_rank(collectives: Collectives, outcome: str | UserError | None) -> str | None:
+    """Return the text that one rank gives, or raise its error on all; None if no live rank gives either.
+
+    The others wait for as long as that rank reports start-up progress. A rank that is fenced gets its own outcome.
+    """
+    agreed = _Outcome(error=str(outcome)) if isinstance(outcome, UserError) else _Outcome(text=outcome)
+    with suppress(Fenced):  # it finds out again in the training loop
+        agreed = collectives.agree(agreed, patient=True)
+    if agreed.error is not None:
+        raise UserError(agreed.error)
+    return agreed.text

@@ -19,19 +19,21 @@ from functools import partial
 from itertools import count
 from math import hypot
 from time import perf_counter, sleep
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from pipeline.coordination.rpc.errors import JobOver
 from pipeline.coordination.rpc.retry import Backoff
+from pipeline.core.agreement import Fold
 from pipeline.core.peers import Group, endpoint_in
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, PeerLost
 from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.loading.batch_dispatch import BatchDispatcher, DispatchedSampler
 from pipeline.loading.epochs import Segments
 from pipeline.loading.sampler import TrainSampler
+from pipeline.replicas.collectives import Done
 from pipeline.replicas.consensus_distance import ConsensusProbe
 from pipeline.replicas.elastic_group import ElasticGroup, Endpoint
 from pipeline.replicas.health import ReplicaHealth
@@ -66,6 +68,20 @@ class _AverageResult(NamedTuple):
     group: Group
     mean: Tensor | None
     lost_servers: frozenset[int]
+
+
+class _Loaded(NamedTuple):
+    on_all: Annotated[bool, Fold.ALL]
+
+
+class _StateDigests(NamedTuple):
+    by_section: Annotated[dict[int, str | None], Fold.SAME]
+
+
+class _FinalAverage(NamedTuple):
+    """What all workers must have averaged with: where the segment ends, if it may end early, and the lost servers."""
+
+    conditions: Annotated[tuple[int | None, list[int]] | None, Fold.SAME]  # None if the attempt has failed
 
 
 class ElasticReplicas:
@@ -165,12 +181,12 @@ class ElasticReplicas:
             failure = None if is_alike else self._copy_first_replica()
             for endpoint in elastic_group.endpoints:
                 endpoint.p2p.connect()
-            copied = elastic_group.gather("copied", failure is None, scope="all", fold="all")
+            copied = elastic_group.agree(_Loaded(failure is None)).on_all
             if failure is not None:
                 self._pause(backoff.pause_s(failure, self._now()))
         self._common_frozen = {}
         restored = state.load_replica_checkpoint()
-        if not elastic_group.gather("recalled", restored, scope="all", fold="all"):
+        if not elastic_group.agree(_Loaded(restored)).on_all:
             for section in self._sections:  # some replicas have no checkpoint of their own, so all reset the counters
                 section.sync.load_values({})
         if restored or self._begins_after_copy:
@@ -191,22 +207,20 @@ class ElasticReplicas:
             tensors, values = state.state_dict()
             text = torch.tensor(list(json.dumps(values, sort_keys=True).encode()), dtype=torch.uint8, device="cpu")
             digests.append(digest({**tensors, "": text}))
-        return self._are_alike("states", digests)
+        return self._are_alike(digests)
 
     def _find_common_frozen(self) -> None:
         """Leave the frozen weights out of the first copy, if all replicas have the same."""
         by_section = [state.frozen() for state in self._states]
-        if self._are_alike("frozen", [digest(tensors) for tensors in by_section]):
+        if self._are_alike([digest(tensors) for tensors in by_section]):
             self._common_frozen = {name: tensor for tensors in by_section for name, tensor in tensors.items()}
         self._group.gather("compared", None, scope="all", fold="nothing")  # nobody pulls before its source knows
 
-    def _are_alike(self, gather_name: str, digests: Sequence[str]) -> bool:
+    def _are_alike(self, digests: Sequence[str]) -> bool:
         """Return whether all replicas give the same digest for each of their sections."""
-        votes = {}
-        for section, section_digest in zip(self._sections, digests, strict=True):
-            votes[f"{self._group.context_of(section.endpoint).stage} {section_digest}"] = 1.0
-        all_votes = self._group.gather(gather_name, votes, scope="all", fold="sum")
-        return len(all_votes) == len({vote.split()[0] for vote in all_votes})
+        numbers = [self._group.context_of(section.endpoint).stage for section in self._sections]
+        common = self._group.agree(_StateDigests(dict(zip(numbers, digests, strict=True))))
+        return None not in common.by_section.values()
 
     def _copy_first_replica(self) -> str | None:
         """Copy the state of the first live pipeline, unless that is this one; return why that failed, or None."""
@@ -432,11 +446,9 @@ class ElasticReplicas:
             # Replicated servers may differ in their last bits, so all workers must have read the same ones. The gather
             # spans all stages: none begins the next segment while another still averages.
             complete = len(means) == len(tried) and all(each.lost_servers == lost for each in tried)
-            read = sorted(lost) if complete else None
-            if read is not None and stop is not None:
-                read = [stop, *read]
-            consistent = client.gather(f"final/{segment}/{attempt}", read, "all", "alike").result()
-            if complete and consistent:
+            conditions = (stop, sorted(lost)) if complete else None
+            common = self._group.agree(_FinalAverage(conditions), key=f"final/{segment}/{attempt}")
+            if complete and common.conditions is not None:
                 members = tried[0].group.members
                 if stop is not None:
                     self._end_segment_at(stop)
@@ -541,7 +553,7 @@ class ElasticReplicas:
             is_writer = self.writer_pipeline == self._group.pipeline
             if is_writer:
                 write()
-            written = self._group.gather("written", is_writer, scope="all", fold="any")
+            written = self._group.agree(Done(is_writer)).is_done
             if not written:
                 self.writer_pipeline = min(self._group.live_pipelines(), default=self.writer_pipeline)
 

@@ -241,9 +241,14 @@ class ElasticGroup:
         """
         return self.client.gather(self._key(f"{what}/{scope}"), value, scope, fold).result()
 
-    def agree(self, record: Record, *, scope: str = "all") -> Record:
-        """Return the fold of the records of the live members of `scope`, as `Collectives.agree` does."""
-        values = self.gather(type(record).__name__, encode_record(record), scope=scope, fold="record")
+    def agree(self, record: Record, *, scope: str = "all", key: str | None = None) -> Record:
+        """Return the fold of the records of the live members of `scope`, as `Collectives.agree` does.
+
+        Args:
+            key: identifies the agreement; by default, the record's class and the number of the call do.
+        """
+        key = key or self._key(f"{type(record).__name__}/{scope}")
+        values = self.client.gather(key, encode_record(record), scope, "record").result()
         return decode_record(type(record), values)
 
     def first_proposal(self, what: str, value: T) -> T:

@@ -27,6 +27,7 @@ from pipeline.placement import Place
 from pipeline.replicas.background import BackgroundRunner
 from pipeline.replicas.builder import ReplicaBuilder, ReplicaOptions, Runtime, SectionParts, StageParts
 from pipeline.replicas.carrier import mixes_on_device
+from pipeline.replicas.collectives import Sums
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_group import ElasticGroup, Endpoint
 from pipeline.replicas.mixers import Mixer, NullMixer
@@ -438,7 +439,7 @@ class VirtualWorker:
         if self.place.stage == self.spec.last_worker:
             # the next batch request ends the work of all stages alike
             with suppress(Fenced, CoordinatorLost, TooFewReplicas):
-                self.elastic_group.gather("sums", {"loss": 1.0}, scope="stage", fold="sum")
+                self.elastic_group.agree(Sums({"loss": 1.0}), scope="stage")
         live, _ = self.replicas.size_and_index()
         if self.job.interruptible:
             self._vote_and_checkpoint(self._elastic, live)

@@ -8,14 +8,19 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from itertools import zip_longest
-from typing import Any
+from typing import Annotated, Any, NamedTuple
 
+from pipeline.core.agreement import Fold
 from pipeline.errors import UserError
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.sections import StageSection
 
 REMEDY = "build the same model, with the same frozen parameters, on all ranks"
 MAX_LINES = 200  # of a section in one message
+
+
+class _SectionLayouts(NamedTuple):
+    digests: Annotated[dict[str, str | None], Fold.SAME]  # by section; None where the pipelines differ
 
 
 def check_sections(sections: Sequence[StageSection], collectives: Collectives) -> None:
@@ -25,25 +30,23 @@ def check_sections(sections: Sequence[StageSection], collectives: Collectives) -
         UserError: on all ranks, if names, shapes, strides or types differ; on a rank that joins late, if its own do.
     """
     descriptions = {str(part.section.number): part.describe() for part in sections}
-    local_digests = {}
+    local_digests: dict[str, str | None] = {}
     for number, lines in descriptions.items():
         text = "\n".join(lines)
         local_digests[number] = hashlib.sha256(text.encode()).hexdigest()[:16]
 
-    job_digests: dict[str, list[str]] = {}  # section -> its distinct digests
+    job_digests = {}
     if not collectives.joined_late:
-        for rank_digests in collectives.gather_to_zero(local_digests) or ():
-            for number, digest in rank_digests.items():
-                job_digests[number] = sorted({*job_digests.get(number, ()), digest})
-    job_digests = collectives.broadcast_from_zero(job_digests)
+        job_digests = collectives.agree(_SectionLayouts(local_digests), patient=True).digests
+    job_digests = collectives.broadcast_from_zero(job_digests)  # for ranks that join later
 
     if collectives.joined_late:
         for number, digest in local_digests.items():
-            if number in job_digests and digest not in job_digests[number]:
+            if number in job_digests and digest != job_digests[number]:
                 raise UserError(f"section {number} of this pipeline has other tensors than the running job; {REMEDY}")
         return
 
-    differing = [number for number, digests in job_digests.items() if len(digests) > 1]
+    differing = [number for number, digest in job_digests.items() if digest is None]
     if not differing:
         return
     # Only now are the descriptions themselves sent, so that the error can name a tensor.

@@ -11,25 +11,20 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
-from typing import Any, NamedTuple
+from contextlib import nullcontext, suppress
+from typing import Annotated, Any, NamedTuple
 
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
+from pipeline.core.agreement import Fold
 from pipeline.errors import UserError
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.outputs import Labels, OutputRecorder, concatenated
 from pipeline.replicas.collectives import Collectives
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 from pipeline.train.evaluation.last_stages import last_stages, transfer
 from pipeline.train.plan import Split, Task
-
-# Keys, or their prefixes, of what travels with the criterion's sums.
-SHARD = "#shard "
-ERROR = "#error "
-METRICS = "#metrics "
-UNLABELLED = "#unlabelled"
-AGAIN = "#again"
 
 MAX_ATTEMPTS = 20  # of one evaluation
 
@@ -71,6 +66,36 @@ class Evaluated(NamedTuple):
     sums: dict[str, float]
     metrics: dict[str, float]
     outputs: EvalPrediction = EvalPrediction(None, None)
+
+
+class _ShardResults(NamedTuple):
+    """The last stages' first agreement. Each of `shards` is a pipeline, its shard's number and the number of shards."""
+
+    sums: Annotated[dict[str, float], Fold.SUM]
+    shards: Annotated[frozenset[tuple[int, int, int]], Fold.UNION]
+    is_unlabelled: Annotated[bool, Fold.ANY] = False
+    error: Annotated[str | None, Fold.FIRST] = None
+
+
+class _ComputedMetrics(NamedTuple):
+    """Their second agreement, on what the first pipeline has computed from all outputs."""
+
+    metrics: Annotated[dict[str, Any] | None, Fold.FIRST] = None
+    lacks_outputs: Annotated[bool, Fold.ANY] = False
+    error: Annotated[str | None, Fold.FIRST] = None
+
+
+class _Outcome(NamedTuple):
+    """What a last stage tells its pipeline after an attempt; nothing if the pipeline is cut off.
+
+    Attributes:
+        result: the sums and the metrics.
+        next_shard: for another attempt, the number of shards and this pipeline's.
+    """
+
+    result: tuple[dict[str, float], dict[str, float]] | None = None
+    next_shard: tuple[int, int] | None = None
+    error: str | None = None
 
 
 def prefixed(metrics: Mapping[str, float], *words: str) -> dict[str, float]:
@@ -143,88 +168,76 @@ class Evaluator:
         """
         world = self._world
         for _ in range(MAX_ATTEMPTS):
-            outcome = None
+            outcome = _Outcome()
             outputs = None
             if world.is_last_stage:
-                outcome, outputs = self._exchange(shard, predicts)
-            outcome = self._collectives.from_last_stage(outcome)
+                try:
+                    with suppress(*DEFERRED_ERRORS):  # all stages meet these again at their next request for a batch
+                        outcome, outputs = self._exchange(shard, predicts)
+                finally:
+                    self._others.offer(None)
+            outcome = _Outcome(*self._collectives.from_last_stage(outcome) or ())  # None: the last stage is lost
             error = self._error
             self._error = None
-            if outcome is None:
-                return None
-            if ERROR in outcome:
+            if outcome.error is not None:
                 self.has_failed = True
-                raise error or UserError(outcome[ERROR])
-            if AGAIN not in outcome:
+                raise error or UserError(outcome.error)
+            if outcome.result is not None:
+                sums, metrics = outcome.result
                 if not predicts:
-                    return Evaluated(outcome["sums"], outcome["metrics"])
+                    return Evaluated(sums, metrics)
                 outputs = transfer(outputs, world.pipeline_group(), source=world.last_worker)
-                return Evaluated(outcome["sums"], outcome["metrics"], _as_arrays(outputs or (None, None)))
-            count, number = outcome[AGAIN]
+                return Evaluated(sums, metrics, _as_arrays(outputs or (None, None)))
+            if outcome.next_shard is None:
+                return None
+            count, number = outcome.next_shard
             shard = self.run(shard.data, count, number, predicts=predicts) or shard
         raise UserError(f"the pipelines failed {MAX_ATTEMPTS} times to exchange predictions; check their network")
 
-    def _exchange(self, shard: Shard, predicts: bool) -> tuple[dict[str, Any] | None, Any]:
-        """Return the outcome of an attempt as JSON, and the joined outputs if this last stage has them.
-
-        The outcome has the sums and metrics, or an `ERROR`, or the shard to run `AGAIN`. It is None if this pipeline is
-        cut off. Only sums are exchanged, so other values travel as JSON in their keys.
-        """
+    def _exchange(self, shard: Shard, predicts: bool) -> tuple[_Outcome, Any]:
+        """Return the outcome of an attempt, and the joined outputs if this last stage has them."""
         recorder = shard.recorder
-        exchange = self._others
         pipeline = self._world.pipeline
-        shard_key = SHARD + json.dumps([pipeline, shard.number, shard.shards])
-        message = {**shard.sums, shard_key: 1.0}
+        local = _ShardResults(shard.sums, frozenset({(pipeline, shard.number, shard.shards)}))
         if recorder is not None:
-            exchange.offer(recorder.take())
-            message |= self._failure(recorder.error, "recording the outputs")
-            message[UNLABELLED] = float(not recorder.has_loss)
-        try:
-            # The first round sums the criterion's values, and shows whether the live pipelines have run all shards.
-            total = exchange.add_up(message)
-            if total is None:
-                return None, None
-            errors = _found(total, ERROR)
-            if errors:
-                return {ERROR: errors[0]}, None
-            shards = sorted(_found(total, SHARD))
-            live_pipelines = [owner for owner, _, _ in shards]
-            if pipeline not in live_pipelines:
-                return None, None
-            retry = {AGAIN: [len(live_pipelines), live_pipelines.index(pipeline)]}
-            expected_shards = [[owner, number, len(shards)] for number, owner in enumerate(live_pipelines)]
-            if shards != expected_shards:
-                return retry, None
-            sums = {name: value for name, value in total.items() if not name.startswith("#")}
-            means = {}
-            if not total.get(UNLABELLED):
-                means = self._task().criterion.means(sums)
-            if recorder is None:
-                return {"sums": sums, "metrics": means}, None
+            self._others.offer(recorder.take())
+            error = self._failure(recorder.error, "recording the outputs")
+            local = local._replace(is_unlabelled=not recorder.has_loss, error=error)
 
-            # In the second round, the first pipeline shares the metrics that it has computed from all outputs.
-            parts = exchange.collect(live_pipelines, everywhere=predicts)
-            is_first = pipeline == live_pipelines[0]
-            outputs, message = self._computed(parts, computes=is_first, labelled=bool(means))
-            total = exchange.add_up(message)
-        finally:
-            exchange.offer(None)
-        if total is None:
-            return None, None
-        errors = _found(total, ERROR)
-        if errors:
-            return {ERROR: errors[0]}, None
-        computed_metrics = _found(total, METRICS)
-        if AGAIN in total or not computed_metrics:
+        # The first round sums the criterion's values, and shows whether the live pipelines have run all shards.
+        total = self._collectives.agree(local, last_stages=True)
+        if total.error is not None:
+            return _Outcome(error=total.error), None
+        live_pipelines = sorted(owner for owner, _, _ in total.shards)
+        if pipeline not in live_pipelines:
+            return _Outcome(), None
+        retry = _Outcome(next_shard=(len(live_pipelines), live_pipelines.index(pipeline)))
+        expected_shards = {(owner, number, len(live_pipelines)) for number, owner in enumerate(live_pipelines)}
+        if total.shards != expected_shards:
             return retry, None
-        return {"sums": sums, "metrics": computed_metrics[0] | means}, outputs
+        means = {}
+        if not total.is_unlabelled:
+            means = self._task().criterion.means(total.sums)
+        if recorder is None:
+            return _Outcome(result=(total.sums, means)), None
 
-    def _computed(self, parts: list[Any] | None, *, computes: bool, labelled: bool) -> tuple[Any, dict[str, float]]:
+        # In the second round, the first pipeline shares the metrics that it has computed from all outputs.
+        parts = self._others.collect(live_pipelines, everywhere=predicts)
+        is_first = pipeline == live_pipelines[0]
+        outputs, computed = self._computed(parts, computes=is_first, labelled=bool(means))
+        computed = self._collectives.agree(computed, last_stages=True)
+        if computed.error is not None:
+            return _Outcome(error=computed.error), None
+        if computed.lacks_outputs or computed.metrics is None:
+            return retry, None
+        return _Outcome(result=(total.sums, computed.metrics | means)), outputs
+
+    def _computed(self, parts: list[Any] | None, *, computes: bool, labelled: bool) -> tuple[Any, _ComputedMetrics]:
         """Return the joined outputs, and this last stage's message to the others."""
         if parts is None:  # a pipeline was lost
-            return None, {AGAIN: 1.0}
+            return None, _ComputedMetrics(lacks_outputs=True)
         if not parts:  # another pipeline has collected them
-            return None, {}
+            return None, _ComputedMetrics()
         compute_metrics = self._task().evaluation.compute_metrics
         metrics = {}
         try:
@@ -232,18 +245,17 @@ class Evaluator:
             if compute_metrics and computes and labelled:
                 metrics = _checked(compute_metrics(_as_arrays(outputs)))
         except Exception as error:
-            return None, self._failure(error, "compute_metrics")
+            return None, _ComputedMetrics(error=self._failure(error, "compute_metrics"))
         if not computes:
-            return outputs, {}
-        return outputs, {METRICS + json.dumps(metrics): 1.0}
+            return outputs, _ComputedMetrics()
+        return outputs, _ComputedMetrics(metrics)
 
-    def _failure(self, error: Exception | None, what: str) -> dict[str, float]:
+    def _failure(self, error: Exception | None, what: str) -> str | None:
         """Keep an error for `join` to raise, and return the message that reports it to the other last stages."""
         self._error = error
         if error is None:
-            return {}
-        description = describe_failure(error, what, self._world.rank)
-        return {ERROR + json.dumps(description): 1.0}
+            return None
+        return describe_failure(error, what, self._world.rank)
 
 
 def describe_failure(error: Exception, what: str, rank: int) -> str:
@@ -252,11 +264,6 @@ def describe_failure(error: Exception, what: str, rank: int) -> str:
     if isinstance(error, UserError):
         return text
     return f"{what} has failed on rank {rank}: {type(error).__name__}: {text}"
-
-
-def _found(sums: Mapping[str, float], prefix: str) -> list[Any]:
-    """Return the JSON values in the keys that start with `prefix`, in the same order on all ranks."""
-    return [json.loads(name.removeprefix(prefix)) for name in sorted(sums) if name.startswith(prefix)]
 
 
 def _as_arrays(outputs: tuple[Any, Any]) -> EvalPrediction:

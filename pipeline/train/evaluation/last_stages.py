@@ -7,7 +7,6 @@ peer-to-peer TCP in an elastic one, where a pipeline may be lost at any time.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Any
 
 import torch
@@ -18,7 +17,6 @@ from pipeline.models import boundary
 from pipeline.replicas.collectives import Collectives, StaticCollectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.replicas.p2p import packing
-from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 
 STREAM = "evaluation"
 
@@ -30,12 +28,8 @@ class StaticLastStages:
         self._collectives = collectives
         self._offered: Any = None
 
-    def add_up(self, sums: dict[str, float]) -> dict[str, float] | None:
-        """Return the sums over the live last stages, or None if this pipeline is cut off from the job."""
-        return self._collectives.sum_over_pipelines(sums)
-
     def offer(self, value: Any) -> None:
-        """Set this pipeline's nested host tensors, before an `add_up` that `collect` follows."""
+        """Set this pipeline's nested host tensors, before an agreement that `collect` follows."""
         self._offered = value
 
     def collect(self, pipelines: Sequence[int], *, everywhere: bool) -> list[Any] | None:
@@ -60,12 +54,6 @@ class ElasticLastStages:
     def __init__(self, collectives: ElasticCollectives) -> None:
         self._group = collectives.elastic_group
         self._offered: Any = None
-
-    def add_up(self, sums: dict[str, float]) -> dict[str, float] | None:
-        with suppress(*DEFERRED_ERRORS):
-            added: dict[str, float] = self._group.gather(STREAM, sums, scope="stage", fold="sum")
-            return added
-        return None
 
     def offer(self, value: Any) -> None:
         self._offered = value

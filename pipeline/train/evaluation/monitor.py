@@ -14,11 +14,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Annotated, Any, NamedTuple
 
 from torch import Tensor
 
 from pipeline.checkpointing.directory import find_step
+from pipeline.core.agreement import Fold
 from pipeline.models.replay.cut import CutModel
 from pipeline.replicas.collectives import Collectives
 from pipeline.report.trackers import Trackers
@@ -30,6 +31,11 @@ from pipeline.train.plan import RunPlan, Task
 from pipeline.train.saving.stateful import ValuesOnly
 
 RENAMED = {"lr": "learning_rate", "samples_per_s": "samples_per_second", "tokens_per_s": "tokens_per_second"}
+
+
+class _CallbackRequests(NamedTuple):
+    stop: Annotated[bool, Fold.ANY]
+    save: Annotated[bool, Fold.ANY]
 
 
 class Monitor(ValuesOnly):
@@ -128,10 +134,11 @@ class Monitor(ValuesOnly):
         self.control.should_training_stop = False
         self.control.should_save = False
         if self._callbacks:
-            votes = {"stop": float(asked.should_training_stop), "save": float(asked.should_save)}
-            votes = collectives.sum_over_all(votes)  # the stages of a pipeline that is lost meanwhile may differ
-            votes, self._states = collectives.from_last_stage([votes, callbacks.states_of(self._callbacks)])
-            asked = TrainerControl(bool(votes["stop"]), bool(votes["save"]))
+            requests = _CallbackRequests(bool(asked.should_training_stop), bool(asked.should_save))
+            requests = collectives.agree(requests, if_cut_off=requests)
+            # The stages of a pipeline that is lost meanwhile may differ, so its last stage decides.
+            requests, self._states = collectives.from_last_stage([requests, callbacks.states_of(self._callbacks)])
+            asked = TrainerControl(*requests)
         saves = before.should_save or asked.should_save or self._is_new_best
         self._is_new_best = False
         stops = before.should_training_stop or asked.should_training_stop or self.is_out_of_patience

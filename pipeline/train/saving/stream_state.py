@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from pathlib import Path
 from time import monotonic
-from typing import Any
+from typing import Annotated, Any, NamedTuple
 
 from pipeline.checkpointing.directory import find_latest
 from pipeline.cluster.json_collectives import gather_values
+from pipeline.core.agreement import Fold
 from pipeline.core.log import get_logger
 from pipeline.core.startup import report_progress
 from pipeline.errors import UserError, attempt
@@ -40,6 +41,10 @@ def stream_bookmark(train: Split, position: DataPosition) -> Any:
     except TypeError as error:
         logger.warning(f"warning: the stream's state_dict: {error}, so a resume reads the stream again")
         return None
+
+
+class _StreamRest(NamedTuple):
+    samples: Annotated[int, Fold.SUM]
 
 
 def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None:
@@ -76,7 +81,8 @@ def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None
         if collectives.joined_late:
             total_left = sum(gather_values(samples_left, world.pipeline_group()))
         else:
-            total_left = collectives.sum_over_all({"left": float(samples_left)})["left"]
+            local = _StreamRest(samples_left)
+            total_left = collectives.agree(local, if_cut_off=local).samples
         if not total_left:
             return
 
