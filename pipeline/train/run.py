@@ -75,7 +75,7 @@ def train(settings: Settings | Decisions, task: Task, world: World, *, hooks: Ru
         Preempted: a `SystemExit`; the run has saved to --checkpoint after SIGTERM or SIGUSR1.
     """
     decisions = settings if isinstance(settings, Decisions) else attempt_decisions(settings, world)
-    identify_task(decisions.settings, partial(with_seeded_samples, task, settings.seed), world)
+    identify_task(decisions.settings, partial(with_seeded_samples, task, decisions.settings.seed), world)
     if hooks.writes_export:
         decisions = decisions.add(export=None)
     decisions, task = prepare_run(decisions, task, world)
