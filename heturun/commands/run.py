@@ -140,7 +140,7 @@ def main(argv: Sequence[str]) -> int:
         from heturun.replan.relaunch import relaunch_job
 
         return relaunch_job(plan, options, guessed=options.guesses_layout)
-    from heturun.launch.supervisor.job import run_job
+    from heturun.launch.supervisor.restarts import run_job
 
     return run_job(
         plan,

@@ -9,6 +9,7 @@ after an attempt
   it was drained, or lost a worker or host     RELAUNCH, but only a few times in a row without a new save
   a new host or a new layout did not start     EXPEL the host, or REVERT to the layout that trained
   the script failed                            END, unless --max-restarts allows more
+while the hosts cannot run an attempt          `HostWait`
 """
 
 from __future__ import annotations
@@ -269,6 +270,46 @@ class ReplanState:
         if off[name] > 1:
             return f"{name} is {off[name]:.1f} times slower than predicted"
         return f"{name} is {1 / off[name]:.1f} times faster than predicted"
+
+
+Availability = frozenset[tuple[str, bool]]  # each host's id, and whether its disk is full
+
+
+class WaitStep(Enum):
+    """What the launcher does next while it looks for hosts that can run an attempt."""
+
+    TRY = auto()  # these hosts are not the ones that it has last tried
+    GIVE_UP = auto()  # no others can come
+    ANNOUNCE = auto()  # the wait begins
+    WAIT = auto()
+    TIME_OUT = auto()
+
+
+@dataclass(frozen=True, kw_only=True)
+class HostWait:
+    """The search for hosts between two attempts. It tries again after each change of the hosts, until one deadline.
+
+    Attributes:
+        wait_s: how long it waits for other hosts.
+        tried: the hosts that were last tried, and so have failed if the search goes on.
+        deadline: None until the wait begins.
+    """
+
+    wait_s: float
+    tried: Availability | None = None
+    deadline: float | None = None
+
+    def decide(self, hosts: Availability, now: float, *, may_grow: bool) -> tuple[HostWait, WaitStep]:
+        """Return the new state and the next step. `may_grow`: whether hosts can join or come back."""
+        if hosts != self.tried:
+            return replace(self, tried=hosts), WaitStep.TRY
+        if not may_grow or not self.wait_s:
+            return self, WaitStep.GIVE_UP
+        if self.deadline is None:
+            return replace(self, deadline=now + self.wait_s), WaitStep.ANNOUNCE
+        if now >= self.deadline:
+            return self, WaitStep.TIME_OUT
+        return self, WaitStep.WAIT
 
 
 def _relative(times: Mapping[str, float], name: str) -> float:

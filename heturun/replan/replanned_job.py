@@ -101,6 +101,26 @@ class ReplannedJob(Job):
             return verdict, Cause.WORKER_LOST
         return verdict, Cause.SCRIPT_FAILED
 
+    def cause(self, end: End, hosts: Collection[str]) -> tuple[Cause, str]:
+        """Return why this attempt has ended, also in words, given the hosts that are left."""
+        failure = self.failure(end)
+        if self.decision is not None and failure is None:
+            if self.decision.step is Step.DRAIN:
+                return Cause.DRAINED, self.decision.reason
+            return Cause.HOST_LOST, self.decision.reason
+        gone = [node.host for node in self.plan.nodes if node.host not in hosts]
+        if len(gone) == 1:
+            return Cause.HOST_LOST, f"host {gone[0]} is lost"
+        if gone:
+            return Cause.HOST_LOST, f"hosts {', '.join(gone)} are lost"
+        if failure is not None:
+            verdict, cause = failure
+            if cause is Cause.WORKER_LOST and verdict.message is None:  # its last output explains nothing
+                verdict = verdict._replace(message="")
+            return cause, self.report.describe(verdict)
+        assert isinstance(end, Signalled)
+        return Cause.WORKER_LOST, f"a worker has received {signal.Signals(end.number).name}"
+
     @override
     def _last_save(self) -> str:
         return self._describe_save()

@@ -86,7 +86,7 @@ class Site:
         options: dict[str, Any] = {"mpirun": None, "folder": self.root, "rules": fault_policy(None, 0, None)}
         job = Job(plan, members.routes(), Console(plan.processes, None), members=members, **options)
         job.start()
-        assert job.run() == 0
+        assert job.conclude(job.run_to_end()) == 0
         return number
 
     def started(self, directory: str) -> dict[str, Any]:

@@ -12,13 +12,16 @@ from __future__ import annotations
 import json
 import os
 import secrets
+import shlex
 import socket
 import threading
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from heturun.launch.supervisor.job_view import JobView
 from pipeline.cluster import channel as wire
 from pipeline.cluster.cipher import CIPHER_NAME
 from pipeline.cluster.pending_connections import PendingConnections
@@ -66,3 +69,11 @@ class StatusServer:
             while channel.receive() is not None:
                 channel.send(self._view())
         channel.close()
+
+
+def serve_status(directory: Path, command: Sequence[str], view: Callable[[float], JobView]) -> None:
+    """Answer `heturun top` until this process exits. The job also runs if the status server cannot start."""
+    about = {"pid": os.getpid(), "command": shlex.join(command)}
+    started_at = time.monotonic()
+    with suppress(OSError):
+        StatusServer(directory, about, lambda: view(time.monotonic() - started_at).to_values())

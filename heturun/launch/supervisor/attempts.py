@@ -1,0 +1,102 @@
+"""The launcher's outer loop: every job is a series of attempts, most often of one.
+
+    prepare ──► start ──► supervise (`job.py`) ──► follow up ──► exit status
+       ▲                                               │
+       └───────────────────────────────────────────────┘
+
+`restarts.py` repeats one layout (--max-restarts); `heturun/replan/relaunch.py` plans each anew (--replan). Every
+attempt has its own processes, ports and key, so nothing of an earlier one can reach it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shutil
+import signal
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Protocol, TypeVar
+
+from heturun.launch.backends.launchers import (
+    LaunchEnded,
+)
+from heturun.launch.events import (
+    JobEvent,
+    Signalled,
+)
+from heturun.launch.supervisor.job import SIGNALS, End, Job
+
+J = TypeVar("J", bound=Job)
+
+
+class AttemptSeries(Protocol[J]):
+    """Decides what each attempt of a job runs, and whether another follows it."""
+
+    def prepare(self) -> contextlib.AbstractContextManager[J]:
+        """Provide the next attempt, not yet started, and hold its resources until it has been followed up."""
+
+    def follow_up(self, job: J, end: End) -> int | None:
+        """Return None for another attempt, or print the final message and return the exit status."""
+
+
+def run_attempts(series: AttemptSeries[J], signals: Signals) -> int:
+    """Run attempts until one is the last, and return the exit status. No process outlives its attempt."""
+    while True:
+        with series.prepare() as job:
+            try:
+                signals.send_to(job.events)
+                job.start()
+                end = job.run_to_end()
+            finally:
+                job.kill_all()
+            status = series.follow_up(job, end)
+        if status is not None:
+            return status
+
+
+class Signals:
+    """Signal handler that forwards to an event queue, or exits if there is none yet."""
+
+    def __init__(self) -> None:
+        self._events: SimpleQueue[JobEvent | LaunchEnded] | None = None
+
+    def send_to(self, events: SimpleQueue[JobEvent | LaunchEnded]) -> None:
+        """Forward to another queue, beginning with the signals that are unread in the last one."""
+        previous = self._events
+        self._events = events
+        while previous is not None and not previous.empty():
+            event = previous.get()
+            if isinstance(event, Signalled):
+                events.put(event)
+
+    def handle(self, number: int, _: object) -> None:
+        if self._events is None:
+            raise SystemExit(128 + number)
+        self._events.put(Signalled(number))
+
+
+@contextlib.contextmanager
+def handling_signals() -> Iterator[Signals]:
+    """Install the handler, except for ignored signals such as SIGHUP under nohup, and restore the old ones after."""
+    signals = Signals()
+    handled = [number for number in SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+    before = {number: signal.signal(number, signals.handle) for number in handled}
+    try:
+        yield signals
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, signal.SIG_DFL if handler is None else handler)
+
+
+@contextlib.contextmanager
+def private_folder() -> Iterator[Path]:
+    """Create the job's temporary directory; in /tmp if mpirun would split the name of the user's TMPDIR."""
+    simple = re.fullmatch(r"[\w./+-]*", tempfile.gettempdir(), re.ASCII)
+    directory = Path(tempfile.mkdtemp(prefix="heturun-", dir=None if simple else "/tmp"))
+    try:
+        yield directory
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)

@@ -1,0 +1,165 @@
+"""The launcher's watch over a running attempt: it measures the workers, and plans while they train."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from math import inf
+from typing import NamedTuple
+
+from heturun.replan.host_pool import HostPool
+from heturun.replan.policy import (
+    Decision,
+    ReplanState,
+    Step,
+)
+from heturun.replan.replanned_job import ReplannedJob
+from heturun.replan.replanner import Launch, Replanner
+from heturun.replan.snapshot_keeper import SnapshotKeeper
+from heturun.replan.waiting import in_background
+
+MEASURE_S = 1.0  # between two polls of the workers' speeds
+
+
+class _Proposal(NamedTuple):
+    """The best layout, if the model fits, and the share of the frozen weights that each host would have to fetch."""
+
+    launch: Launch | None
+    lacking_frozen: dict[str, float]
+
+
+class Review:
+    """Decides whether one attempt is to give way to another layout.
+
+    Args:
+        objection: returns why the job may not run a layout, or "".
+
+    Attributes:
+        state: the policy's, which the relauncher takes back after the attempt.
+        guessed: whether the layout is still only a guess.
+        trained: the layout, once it has made an update.
+        proposal: the layout for which the attempt is drained.
+    """
+
+    def __init__(
+        self,
+        state: ReplanState,
+        replanner: Replanner,
+        hosts: HostPool,
+        keeper: SnapshotKeeper,
+        *,
+        objection: Callable[[Launch | None], str],
+        guessed: bool,
+    ) -> None:
+        self.state = state
+        self.guessed = guessed
+        self.trained: Launch | None = None
+        self.proposal: Launch | None = None
+        self._replanner = replanner
+        self._hosts = hosts
+        self._keeper = keeper
+        self._objection = objection
+        self._planning: tuple[str, Future[_Proposal]] | None = None  # the reason, and the proposal
+        self._measure_at = 0.0
+        self._batches_left: list[tuple[float, int]] = []  # the first and the newest (time, batches)
+
+    def decide(self, job: ReplannedJob, now: float) -> Decision | None:
+        """Look at the hosts and the workers, and return whether to drain or to stop the attempt."""
+        members = self._hosts.alive()
+        job.drop_others([member.name for member in members])
+        leaving = [member.name for member in members if member.leaving]
+        situation = job.situation([member.name for member in members if not member.leaving], leaving)
+        self._hosts.release([name for name in leaving if name not in (*situation.used, situation.coordinator)])
+        if now >= self._measure_at:
+            self._measure(job, situation.used, now)
+        if self.state.training_since < inf and not job.grace.saves:
+            return None  # training has finished
+        state, decision = self.state.decide(situation, now)
+        if decision is not None and decision.step is not Step.PLAN:
+            self.state = state.draining(now, optional=False)
+            self.proposal = None
+            return decision
+        if job.grace.number is not None:
+            return None
+        if job.grace.saves:
+            brought = self._keeper.brought_late()
+            if brought is not None:
+                self.state = self.state.draining(now, optional=False)
+                self.proposal = None
+                return Decision(Step.DRAIN, f"a host has brought the snapshot of step {brought.step}")
+        if self._planning is not None:
+            return self._judge(job, situation.lost, now)
+        self.state = state
+        if decision is not None and self._replanner.forecast() is not None:
+            self.calibrate(job)
+            propose = self._replanner.proposer(self._hosts.working(), afresh=self.guessed)
+            first_host = job.plan.who(0).host
+            proposal = in_background(lambda: _Proposal(propose(), self._keeper.lacking_frozen(first_host)))
+            self._planning = decision.reason, proposal
+        return None
+
+    def _measure(self, job: ReplannedJob, used: frozenset[str], now: float) -> None:
+        self._measure_at = now + MEASURE_S
+        rows = job.statuses(now)
+        if not job.grace.saves or not any(row["updates"] for row in rows.values()):
+            return
+        forecast = self._replanner.forecast()
+        self.state = self.state.training(used, now)
+        self.trained = self._replanner.launch
+        left = [row["batches_left"] for row in rows.values() if row["batches_left"] is not None]
+        if left:
+            self._batches_left = [*self._batches_left[:1], (now, min(left))]
+        if forecast is None:
+            return
+        compute_s = job.compute_times(rows)
+        if compute_s:
+            ratios = {rank: forecast.slowdown(rank, compute_s[rank]) / forecast.slowdowns[rank] for rank in compute_s}
+            self.state = self.state.measured({str(job.plan.who(rank)): ratios[rank] for rank in ratios}, now)
+
+    def calibrate(self, job: ReplannedJob) -> None:
+        """Correct the planner's speeds of the devices by what has been measured."""
+        ratios = self.state.ratios
+        self._replanner.calibrate(
+            {process.rank: ratios[str(process)] for process in job.plan.processes if str(process) in ratios}
+        )
+        self.state = self.state.planned()
+
+    def _judge(self, job: ReplannedJob, lost: frozenset[int], now: float) -> Decision | None:
+        """Decide to drain if planning has finished, and its layout is worth the pause."""
+        if self._planning is None or not self._planning[1].done():
+            return None
+        reason, future = self._planning
+        self._planning = None
+        self.guessed = False
+        error = future.exception()
+        if error is not None:  # the job can go on without another layout
+            job.console.note(f"{reason}; the layout stays, since planning has failed: {error!r}")
+            return None
+        launch, lacking_frozen = future.result()
+        current = self._replanner.speed_without(lost)
+        if launch is None or self._objection(launch):
+            job.console.note(f"{reason}; the layout stays: {self._objection(launch)}")
+            return None
+        proposed = launch.samples_per_s or 0.0
+        transfer_s = self._replanner.transfer_s(launch, lacking_frozen, lost)
+        if not self.state.repays(current, proposed, left_s=self._left_s(), transfer_s=transfer_s):
+            why = f"{proposed:.1f} samples/s in place of {current:.1f} would not repay the pause"
+            if proposed <= current:
+                why = "none is faster"
+            elif transfer_s >= 1:
+                why += f", with {transfer_s:.0f} s to transfer the state"
+            job.console.note(f"{reason}; the layout stays, since {why}")
+            return None
+        self.state = self.state.draining(now, optional=True, transfer_s=transfer_s)
+        self.proposal = launch
+        return Decision(Step.DRAIN, reason)
+
+    def _left_s(self) -> float:
+        """Estimate how much longer the running attempt would train."""
+        if len(self._batches_left) < 2:
+            return inf
+        (began, first), (now, left) = self._batches_left
+        batches_done = first - left
+        if batches_done <= 0:
+            return inf
+        return left * (now - began) / batches_done

@@ -1,0 +1,101 @@
+"""How the launcher waits between two attempts: slow calls run on threads, so that it still answers signals."""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from typing import TypeVar
+
+from heturun.launch.backends.launchers import LaunchEnded
+from heturun.launch.events import JobEvent, Signalled
+from heturun.launch.supervisor.grace_period import SAVING_SIGNALS
+from heturun.replan.members import Members
+from heturun.replan.saves import Saves
+from heturun.replan.snapshot_keeper import SnapshotKeeper
+
+T = TypeVar("T")
+SUPERSEDED = "another launcher has taken over this job's hosts; if that one has ended, run this command again"
+
+
+class JobEnds(Exception):
+    """The job ends between two attempts, with this exit status and message."""
+
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class Waiter:
+    """Waits while no attempt runs, and ends the job in good order if a signal comes meanwhile.
+
+    Args:
+        grace_s: how long the last snapshot may then take to be copied.
+
+    Attributes:
+        events: where the signals arrive.
+    """
+
+    def __init__(
+        self, members: Members, keeper: SnapshotKeeper, saves: Saves, note: Callable[[str], None], *, grace_s: float
+    ) -> None:
+        self._members = members
+        self._keeper = keeper
+        self._saves = saves
+        self._note = note
+        self._grace_s = grace_s
+        self.events: SimpleQueue[JobEvent | LaunchEnded] = SimpleQueue()
+
+    def idle(self, seconds: float) -> None:
+        """Wait; raise `JobEnds` on a signal, or if this launcher has lost its hosts."""
+        with suppress(Empty):
+            event = self.events.get(timeout=seconds)
+            if isinstance(event, Signalled):
+                number = self.stop_on(event).number
+                raise JobEnds(128 + number, f"ended by {signal.Signals(number).name}")
+        if self._members.superseded:
+            raise JobEnds(1, SUPERSEDED)
+
+    def stop_on(self, signalled: Signalled) -> Signalled:
+        """Prepare the hosts for a new launcher, unless the signal is Ctrl-C; return the signal that ends the job.
+
+        This host may be about to go with its disk, so the last snapshot gets its second copy first.
+        """
+        if signalled.number not in SAVING_SIGNALS:
+            return signalled
+        deadline = time.monotonic() + self._grace_s
+        copying = in_background(self._keeper.tend)
+        while not copying.done():
+            if time.monotonic() >= deadline:
+                self._note(f"the last snapshot was not copied within {self._grace_s:g} s; --grace S gives more time")
+                break
+            with suppress(Empty):
+                if self.events.get(timeout=0.02) == Signalled(signal.SIGINT):
+                    return Signalled(signal.SIGINT)
+        self._saves.record_snapshot()
+        self._members.paused = True
+        return signalled
+
+    def wait_for(self, future: Future[T]) -> T:
+        """Return a future's result; raises as `idle`."""
+        while not future.done():
+            self.idle(0.02)
+        return future.result()
+
+
+def in_background(call: Callable[[], T]) -> Future[T]:
+    """Call a function on a thread that, unlike an executor's, does not delay the launcher's exit."""
+    future = Future[T]()
+
+    def work() -> None:
+        try:
+            future.set_result(call())
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=work, daemon=True).start()
+    return future
