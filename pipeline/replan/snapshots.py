@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import os
 import secrets
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 from torch import Tensor
 
@@ -28,11 +29,12 @@ from pipeline.checkpointing.store import check_empty
 from pipeline.cluster.snapshots.frozen import FrozenTensor, left_out_of
 from pipeline.cluster.snapshots.plan import KEPT, TRANSIENT, SnapshotId
 from pipeline.cluster.snapshots.store import FINISHED, SnapshotOrders, SnapshotStore, local_store
+from pipeline.core.agreement import Fold
 from pipeline.core.device_thread import DeviceThread
 from pipeline.core.extra_arguments import ATTEMPT, started_for
 from pipeline.core.log import get_logger
 from pipeline.errors import PeerLost, UserError, attempt
-from pipeline.replicas.collectives import Collectives
+from pipeline.replicas.collectives import Collectives, main_rank, text_of_one_rank
 from pipeline.settings import Settings
 from pipeline.train.decisions import Decided
 
@@ -53,6 +55,22 @@ class Contents(NamedTuple):
     values: Mapping[str, Any]
     ask: Callable[[], object]
     finite: Collection[str]
+
+
+class _SeenOnDisk(NamedTuple):
+    description: Annotated[str | None, Fold.SAME]
+
+
+class _SentParts(NamedTuple):
+    """What `send` has written: each part as its snapshot's name and its stage, or why that failed."""
+
+    parts: Annotated[frozenset[tuple[str, int]], Fold.UNION] = frozenset()
+    failure: Annotated[str | None, Fold.MIN] = None
+
+
+class _Collected(NamedTuple):
+    is_published: Annotated[bool, Fold.ANY] = False
+    failure: Annotated[str | None, Fold.MIN] = None
 
 
 def snapshots_for(settings: Settings) -> Snapshots | None:
@@ -112,7 +130,7 @@ class Snapshots:
         self._frozen = FrozenWriter(store)
         self._buffers: StagingBuffers | None = None
         self._writing: DeviceThread | None = None
-        self._sent: dict[str, float] = {}  # this rank's votes on what `send` has written
+        self._sent = _SentParts()
 
     # --- the start
 
@@ -156,9 +174,8 @@ class Snapshots:
         """Return `value` as text if all ranks have the same; one that joins late learns what it was at the start."""
         unanimous = None
         if not self._collectives.joined_late:
-            votes = self._collectives.sum_over_all({str(value): 1.0})
-            if len(votes) == 1:
-                unanimous = next(iter(votes))
+            seen = _SeenOnDisk(str(value))
+            unanimous = self._collectives.agree(seen, if_cut_off=seen).description
         alike: str | None = self._collectives.broadcast_from_zero(unanimous)
         return alike
 
@@ -212,15 +229,11 @@ class Snapshots:
             return None
         outcome: Any = None  # the snapshot's name, or a `UserError`
         if not collectives.joined_late:
-            candidates = collectives.sum_over_all(self._candidate())
-            if self._main_rank(candidates) == collectives.world.rank:
-                outcome = attempt(lambda: self._import(settings))
-            problem = collectives.first_problem(str(outcome) if isinstance(outcome, UserError) else None)
-            if problem:
-                outcome = UserError(problem)
-            else:
-                outcome = collectives.first_problem(outcome)  # passes on the name, which only the main rank has
-        name = collectives.broadcast_from_zero(outcome)
+            imported = None
+            if self._is_main_rank():
+                imported = attempt(lambda: self._import(settings))
+            outcome = attempt(lambda: text_of_one_rank(collectives, imported))
+        name = collectives.broadcast_from_zero(outcome)  # also to ranks that join later
         return None if name is None else SnapshotId.parse(name)
 
     def _import(self, settings: Settings) -> str | None:
@@ -285,9 +298,10 @@ class Snapshots:
         assert snapshot is not None
         problem = self._write(snapshot, contents.tensors, self._manifest(contents), contents.finite)
         if problem:
-            self._sent = {f"failed {problem}": 1.0}
+            self._sent = _SentParts(failure=problem)
         else:
-            self._sent = {f"wrote {snapshot}": 1.0}
+            part = (str(snapshot), self._collectives.world.stage)
+            self._sent = _SentParts(frozenset({part}))
 
     def wait(self) -> None:
         """Wait for this rank's background write, if there is one; needs no other rank."""
@@ -344,48 +358,35 @@ class Snapshots:
 
         collectives = self._collectives
         saved: Path | UserError | None = None
-        outcome: dict[str, float] = {}
-        local_votes = self._sent
-        self._sent = {}
-        if directory is not None:
-            local_votes |= self._candidate()
-        votes = collectives.sum_over_all(local_votes)
-        written = {SnapshotId.parse(name): stages for name, stages in _named(votes, "wrote ").items()}
+        is_main = self._is_main_rank(is_candidate=directory is not None)
+        sent = collectives.agree(self._sent, if_cut_off=self._sent)
+        self._sent = _SentParts()
+        written = Counter(SnapshotId.parse(name) for name, _ in sorted(sent.parts))
         whole = next((snapshot for snapshot, stages in written.items() if stages == snapshot.parts), None)
+        outcome = _Collected(failure=sent.failure)
         try:
-            if whole is not None and directory is not None and self._main_rank(votes) == collectives.world.rank:
+            if is_main and whole is not None and directory is not None:
                 saved = attempt(lambda: to_checkpoint(self._assemble(whole, tensors=True), directory, keep=keep))
                 if isinstance(saved, UserError):
-                    outcome[f"failed {saved}"] = 1.0
+                    outcome = _Collected(failure=str(saved))
                 else:
-                    outcome["done"] = 1.0
-            votes |= collectives.sum_over_all(outcome)
+                    outcome = _Collected(is_published=True)
+            outcome = collectives.agree(outcome, if_cut_off=outcome)
         finally:
             for snapshot in written:
                 self._store.delete(snapshot)
-        if "done" in votes:
+        if outcome.is_published:
             return saved if isinstance(saved, Path) else None
-        failures = _named(votes, "failed ")
-        if failures:
-            raise UserError(min(failures))
+        if outcome.failure is not None:
+            raise UserError(outcome.failure)
         raise PeerLost("a pipeline was lost while a checkpoint was collected from the hosts")
 
-    def _candidate(self) -> dict[str, float]:
-        return {f"rank {self._collectives.world.rank}": 1.0}
-
-    def _main_rank(self, votes: Mapping[str, float]) -> int:
-        """Return the lowest of the candidates on the chief's host, else the lowest."""
-        places = self._collectives.world.places
+    def _is_main_rank(self, *, is_candidate: bool = True) -> bool:
         chief = started_for(os.environ).get("chief")
-        ranks = sorted(map(int, _named(votes, "rank ")))
-        return next((rank for rank in ranks if places[rank].host == chief), ranks[0])
+        return main_rank(self._collectives, chief, is_candidate=is_candidate) == self._collectives.world.rank
 
     def finish(self) -> None:
         """Record that the final weights are written, so that the hosts may delete the snapshots; needs no other."""
         self.wait()
         self._buffers = None
         self._store.mark(FINISHED)
-
-
-def _named(votes: Mapping[str, float], prefix: str) -> dict[str, float]:
-    return {key.removeprefix(prefix): value for key, value in votes.items() if key.startswith(prefix)}

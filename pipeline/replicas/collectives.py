@@ -110,9 +110,6 @@ class Collectives(Protocol):
     def first_problem(self, value: str | None) -> str | None:
         """Agree on a `Problem` at start-up. A rank that joins late, or is fenced, gets its own."""
 
-    def any_of(self, value: bool) -> bool:
-        """Return whether any rank passed True."""
-
     def barrier(self) -> None:
         """Wait for all ranks."""
 
@@ -234,11 +231,6 @@ class StaticCollectives:
     def first_problem(self, value: str | None) -> str | None:
         return self.agree(Problem(value), patient=True).text
 
-    def any_of(self, value: bool) -> bool:
-        """Return True after a barrier: the only use is to ask whether rank 0 is alive, which it must be here."""
-        self.barrier()
-        return True
-
     def barrier(self) -> None:
         self.world.barrier()
 
@@ -250,7 +242,7 @@ class StaticCollectives:
         return self.world.pipeline == 0
 
     def metrics_channel(self) -> MetricsExchange:
-        return SynchronousExchange(self.sum_over_pipelines)
+        return SynchronousExchange(self)
 
     def agree_on_run_name(self, proposal: str) -> str:
         """Return the proposal itself: the logging rank never changes, and only it uses the name."""

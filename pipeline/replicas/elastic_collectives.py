@@ -443,10 +443,6 @@ class ElasticCollectives:
                 return self.agree(Problem(value), patient=True).text or value
         return value
 
-    def any_of(self, value: bool) -> bool:
-        """Return whether any live rank passed True."""
-        return bool(self.elastic_group.gather("any of", value, scope="all", fold="any"))
-
     @naming_stalled_phases()
     def barrier(self) -> None:
         if not self.joined_late or self.elastic_group.has_begun:

@@ -15,10 +15,11 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from time import perf_counter
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, Protocol
 
 from torch import Tensor
 
+from pipeline.core.agreement import Fold, Record
 from pipeline.core.config.base import FIT
 from pipeline.core.io.encoding import finite
 from pipeline.core.log import STDOUT, get_logger
@@ -74,21 +75,31 @@ class MetricsExchange(Protocol):
         """Return the sums over all last stages on the logging rank, and {} elsewhere. Collective."""
 
 
+class LastStages(Protocol):
+    """The part of `Collectives` that `SynchronousExchange` needs."""
+
+    def agree(self, record: Record, *, last_stages: bool, if_cut_off: Record) -> Record: ...
+    def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]: ...
+
+
+class _UpdateSums(NamedTuple):
+    by_row: Annotated[dict[int, dict[str, float]], Fold.SUM]
+
+
 class SynchronousExchange:
-    """The exchange when all last stages make the same updates; `add_up` all-reduces a dict of sums among them."""
+    """The exchange when all last stages make the same updates."""
 
     in_step = True
 
-    def __init__(self, add_up: Callable[[dict[str, float]], dict[str, float]]) -> None:
-        self.total = self.total_at_logging_rank = add_up
+    def __init__(self, collectives: LastStages) -> None:
+        self._collectives = collectives
+        self.total = collectives.sum_over_pipelines
+        self.total_at_logging_rank = collectives.sum_over_pipelines
 
     def share(self, own: list[Row]) -> list[Row]:
-        flat = {f"{number} {name}": value for number, (_, row) in enumerate(own) for name, value in row.items()}
-        rows: list[dict[str, float]] = [{} for _ in own]
-        for key, value in self.total(flat).items():
-            number, _, name = key.partition(" ")
-            rows[int(number)][name] = value
-        return [(update, row) for (update, _), row in zip(own, rows, strict=True)]
+        local = _UpdateSums({number: dict(sums) for number, (_, sums) in enumerate(own)})
+        total = self._collectives.agree(local, last_stages=True, if_cut_off=local)
+        return [(update, total.by_row[number]) for number, (update, _) in enumerate(own)]
 
 
 class Reporter(Protocol):

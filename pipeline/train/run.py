@@ -30,7 +30,7 @@ from pipeline.placement import Place
 from pipeline.replan.attempt_settings import attempt_decisions
 from pipeline.replan.job_identity import identify_task
 from pipeline.replan.snapshots import Snapshots, snapshots_for
-from pipeline.replicas.collectives import Collectives, StaticCollectives
+from pipeline.replicas.collectives import Collectives, Done, StaticCollectives
 from pipeline.report.recording import Recording, write_recording
 from pipeline.report.summary import RankReport, write_reports
 from pipeline.settings import Settings
@@ -232,7 +232,7 @@ def write_summary(trainer: FitLoop) -> str:
                 _write_gathered(gathered, out)
             except UserError as error:
                 failure = str(error)
-        written = collectives.any_of(gathered is not None)
+        written = collectives.agree(Done(gathered is not None), patient=True).is_done
     return failure
 
 

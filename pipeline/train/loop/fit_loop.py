@@ -363,7 +363,7 @@ class FitLoop(Worker):
     @override
     def make_log(self) -> TrainingLog | NullTrainingLog:
         collectives = self.collectives
-        synchronous_exchange = SynchronousExchange(self.collectives.sum_over_pipelines)
+        synchronous_exchange = SynchronousExchange(self.collectives)
         return TrainingLog(
             self.settings,
             self.step_schedule,

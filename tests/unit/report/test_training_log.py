@@ -66,7 +66,7 @@ class Harness:
             "progress": lambda *_: None, "busy_s": lambda: 0.0, "device": "cpu", "run_name": "run",
             "clock": self.watch, "own_writer": own_writer,
         }  # fmt: skip
-        listeners = AsynchronousExchange(self, lambda: is_logging_rank) if elastic else SynchronousExchange(add)
+        listeners = AsynchronousExchange(self, lambda: is_logging_rank) if elastic else SynchronousExchange(self)
         length = BATCH if elastic else 2 * BATCH  # samples per global batch index: of one pipeline, or of both
         self.journal = TrainingLog(
             settings,
@@ -83,6 +83,9 @@ class Harness:
     def received_values(self) -> list[Any]:
         received_values, self.from_others = self.from_others, []
         return received_values
+
+    def agree(self, record: Any, **options: Any) -> Any:
+        return record._replace(by_row={number: self.add(row) for number, row in record.by_row.items()})
 
     def sum_over_pipelines(self, sums: dict[str, float]) -> dict[str, float]:
         return dict(self.add(sums))

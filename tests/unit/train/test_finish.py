@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from pipeline.replicas.collectives import Done
 from pipeline.report.summary import RankReport
 from pipeline.report.training_log import NullTrainingLog
 from pipeline.train.run import write_summary
@@ -33,9 +34,9 @@ class Survivor:
         other = {**value, "report": dataclasses.replace(REPORT, rank=3, stage=1).to_values()}
         return json.loads(json.dumps([value, other])) if self._turns[0][0] else None
 
-    def any_of(self, mine: bool) -> bool:
-        self.claims.append(mine)
-        return mine or self._turns.pop(0)[1]
+    def agree(self, mine: Done, *, patient: bool) -> Done:
+        self.claims.append(mine.is_done)
+        return Done(mine.is_done or self._turns.pop(0)[1])
 
 
 def finished(world: Survivor, out: Path) -> None:
