@@ -187,10 +187,13 @@ def _module_of(model: nn.Module | LayeredModel) -> nn.Module | None:
     return module if isinstance(module, nn.Module) else None
 
 
-def describe_batch(model: nn.Module | LayeredModel, settings: Settings, world: World) -> str:
-    """Return the first line of a run, which states the global batch."""
+def describe_batch(
+    model: nn.Module | LayeredModel, settings: Settings, world: World, *, accumulate: int | None = None
+) -> str:
+    """Return the first line of a run, which states the global batch; a Trainer has its own `accumulate`."""
+    accumulate = accumulate or settings.accumulate
     name = model.name if isinstance(model, LayeredModel) else type(model).__name__
-    total = settings.global_batch_size(world.num_pipelines) * settings.accumulate
+    total = settings.global_batch_size(world.num_pipelines) * accumulate
     counted = settings.counted_pipelines(world.num_pipelines)
     if settings.unequal_batches:
         parts = f"{settings.batch_size_text} on {world.num_pipelines} pipelines"
@@ -198,7 +201,7 @@ def describe_batch(model: nn.Module | LayeredModel, settings: Settings, world: W
         parts = f"{settings.batch_size} per pipeline x {counted} pipeline(s) at first"
     else:
         parts = f"{settings.batch_size} per pipeline x {world.num_pipelines} pipeline(s)"
-    accumulated = f" x {settings.accumulate} accumulated" if settings.accumulate > 1 else ""
+    accumulated = f" x {accumulate} accumulated" if accumulate > 1 else ""
     return f"{name}: global batch {total} ({parts}{accumulated})"
 
 

@@ -40,6 +40,7 @@ from pipeline.models.replay.batch import Loss
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
 from pipeline.train.checks.stages import check_evaluates
+from pipeline.train.decisions import Decisions
 from pipeline.train.evaluation.evaluator import Evaluated, PredictionOutput, make_recorder, prefixed
 from pipeline.train.plan import check_stream
 from pipeline.train.startup import set_up_device
@@ -126,7 +127,9 @@ class Pipeline:
 
         settings = resolved.settings
         world = join_job(resolved)
-        self._job = LoopJob(model, user_optimizer, settings, world, files=files, check=check, close=self.close)
+        self._job = LoopJob(
+            model, user_optimizer, Decisions(settings), world, files=files, check=check, close=self.close
+        )
         with logging_rank(world.rank):
             logger.info(describe_batch(model, settings, world))
             set_up_device(settings, world)
@@ -143,11 +146,14 @@ class Pipeline:
     @property
     def settings(self) -> Settings:
         """All options."""
-        return self._job.settings
+        decisions = self._job.given
+        if self._job.is_started:
+            decisions = replace(decisions, by_startup=self._job.worker.plan.decisions.by_startup)
+        return decisions.reported
 
     @settings.setter
     def settings(self, settings: Settings) -> None:
-        self._job.settings = settings
+        self._job.given = Decisions(settings)
 
     # --- training
 
@@ -165,23 +171,23 @@ class Pipeline:
             loaded = unwrap_loader(data, sampler)
             self._follow_loader(loaded)
             loop_data = self._inputs.open(loaded.data, loaded.collate or collate, "batches")
-            check_stream(self.settings, loop_data.split)
+            check_stream(self._job.settings, loop_data.split)
             return self._passes.over(loop_data, loaded)
 
     def _follow_loader(self, loaded: Loaded) -> None:
         """Take a DataLoader's batch size and workers, unless flags override them."""
-        settings = self.settings
+        settings = self._job.settings
         if loaded.options:
             settings = self._resolve(of_loader=loaded.options).settings
-        if self._job.is_started and settings.batch_size != self.settings.batch_size:
+        if self._job.is_started and settings.batch_size != self._job.settings.batch_size:
             raise UserError(
                 f"the DataLoader has batch_size={settings.batch_size}, but this Pipeline has begun with "
-                f"{self.settings.batch_size}; give both the same batch_size="
+                f"{self._job.settings.batch_size}; give both the same batch_size="
             )
         if not self._job.is_started:
             self.settings = settings
         else:
-            self.settings = replace(self.settings, workers=settings.workers)
+            self.settings = replace(self._job.settings, workers=settings.workers)
 
     def step(self, batch: Any) -> float:
         """Run the forward and the backward of a batch in micro-batches, and step the optimiser.
@@ -208,9 +214,9 @@ class Pipeline:
 
     def _global_batch(self, parts: list[tuple[Any, int]]) -> int:
         """Return the samples of a full step on all pipelines, given this one's micro-batches and their sizes."""
-        if self._passes.has_own_batches and not self.settings.batch_sizes:
+        if self._passes.has_own_batches and not self._job.settings.batch_sizes:
             return sum(size for _, size in parts) * self.num_pipelines
-        return self.settings.global_batch_size(self.num_pipelines)
+        return self._job.batch.global_size
 
     @property
     def grad_norm(self) -> float | None:
@@ -291,7 +297,7 @@ class Pipeline:
             check_evaluates(rank.cut, stages=max(self._job.world.placement.depths))
             data = for_outputs(rank.data, batch, self._inputs.evaluation.label_names)
             if function is None:
-                parts = split_batch(batch, self.settings.microbatches_of(self.pipeline))
+                parts = split_batch(batch, self._job.batch.microbatches[self.pipeline])
             else:
                 data = replace(data, count=None)
                 parts = [(batch, 1)]

@@ -72,7 +72,7 @@ class LoopCheckpoints:
             trainer.plan = replace(trainer.plan, global_batch=global_batch)
         loaded = self._loaded_batch
         self._loaded_batch = None
-        follows_options = global_batch == trainer.settings.global_batch_size(trainer.world.num_pipelines)
+        follows_options = global_batch == trainer.plan.batch.global_size
         if loaded is None or not (loaded.is_recorded or follows_options):
             return
         warning = global_batch_warning(loaded.size, global_batch, folder=loaded.folder)

@@ -110,7 +110,7 @@ class LoopInputs:
 
     def microbatches(self, batch: Any) -> list[tuple[Any, int]]:
         """Return the micro-batches of a step, with their numbers of samples."""
-        microbatches = self._job.settings.microbatches_of(self._job.world.pipeline)
+        microbatches = self._job.batch.microbatches[self._job.world.pipeline]
         min_samples = self._job.worker.least_samples
         parts = split_batch(batch, microbatches, min_samples=min_samples, origin=self._passes.batch)
         if len(parts) != 1 or self._has_warned_unsplit:

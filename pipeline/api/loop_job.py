@@ -12,7 +12,6 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -40,9 +39,10 @@ from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.meta import Stored
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer
-from pipeline.train.choices.microbatches import with_stored_microbatches
+from pipeline.train.choices.microbatches import kept_microbatches
+from pipeline.train.decisions import Decisions
 from pipeline.train.loop.stepped import SteppedWorker
-from pipeline.train.plan import Evaluation
+from pipeline.train.plan import BatchPlan, Evaluation
 
 
 class LoopJob:
@@ -53,6 +53,7 @@ class LoopJob:
         close: the caller's way to `close`, for the end of the script.
 
     Attributes:
+        given: the options of the user and the launcher. What start-up decides is in the worker's plan.
         resume: the checkpoint that was loaded last.
         has_failed: set it if the other ranks must not be waited for any more.
 
@@ -64,7 +65,7 @@ class LoopJob:
         self,
         model: nn.Module,
         optimizer: UserOptimizer,
-        settings: Settings,
+        given: Decisions,
         world: World,
         *,
         files: ModelFiles,
@@ -72,21 +73,29 @@ class LoopJob:
         close: Callable[[], None],
     ) -> None:
         check_loop_launcher(world)
-        check_start(model, settings, world)
+        check_start(model, given.settings, world)
         self.model = model
-        self.settings = settings
+        self.given = given
         self.world = world
         self.files = files
-        self.checkpoints = LoopCheckpoints(optimizer, settings)
+        self.checkpoints = LoopCheckpoints(optimizer, given.settings)
         self.resume: ResumeState | None = None
         self.is_closed = False
         self.has_failed = False
         self._optimizer = optimizer
         self._check = check
         self._close_caller = close
-        self._given_microbatches = settings.microbatches
         self._started: LoopRank | None = None
         self._stored: Stored | None = None  # the weights of a model on the meta device, until the start
+
+    @property
+    def settings(self) -> Settings:
+        return self.given.settings
+
+    @property
+    def batch(self) -> BatchPlan:
+        """The plan's batch and micro-batches, once the job has started."""
+        return self.worker.plan.batch
 
     @property
     def is_started(self) -> bool:
@@ -157,7 +166,11 @@ class LoopJob:
 
     def start(self, prepared: UserData, *, loss: Loss | None, evaluation: Evaluation) -> None:
         """Cut the model on the example of `prepared`, connect the ranks, and load the state to start from."""
-        settings = self._resumed_settings()
+        decisions = self.given
+        if self.resume is not None:
+            microbatches = kept_microbatches(decisions, self.resume.settings, workers=max(self.world.placement.depths))
+            if microbatches is not None:
+                decisions = decisions.add(microbatches=microbatches)
         self.prepare_for_trials()
         self._started = LoopRank(
             self.model,
@@ -168,30 +181,17 @@ class LoopJob:
             check=self._check,
             evaluation=evaluation,
             files=self.files,
-            settings=settings,
+            decisions=decisions,
             world=self.world,
         )
         self._stored = None
         self._load_state()
-        if self.world.size > 1 or settings.trace:
+        if self.world.size > 1 or self.settings.trace:
             atexit.register(self._close_at_exit)
 
-    def _resumed_settings(self) -> Settings:
-        """Return the settings as they were given, with the micro-batches of a checkpoint that was loaded."""
-        stored = {} if self.resume is None else self.resume.settings
-        given = replace(self.settings, microbatches=self._given_microbatches)
-        return with_stored_microbatches(given, stored, workers=max(self.world.placement.depths))
-
     def _load_state(self) -> None:
-        worker = self.worker
-        microbatches = self._resumed_settings().microbatches or worker.settings.microbatches
-        self.settings = replace(self.settings, microbatches=microbatches)
-        if microbatches != worker.settings.microbatches:
-            batches = worker.max_microbatches // worker.settings.num_microbatches  # in one step
-            worker.settings = replace(worker.settings, microbatches=microbatches)
-            worker.max_microbatches = batches * worker.settings.num_microbatches
         with kept_group_options(self._optimizer.optimizer):  # `load` has set them, and the user may have since
-            worker.load(self.resume)
+            self.worker.load(self.resume)
 
     def fill_whole_model(self) -> None:
         """Give the model that is not cut yet the weights that it is to start from."""

@@ -32,8 +32,8 @@ from pipeline.models.replay.meta import Stored
 from pipeline.models.replay.released import release
 from pipeline.models.shared import with_all_ties
 from pipeline.replicas.collectives import Collectives
-from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer
+from pipeline.train.decisions import Decisions
 from pipeline.train.loop.stepped import SteppedWorker
 from pipeline.train.plan import Evaluation, Task
 from pipeline.train.run import train, write_trace
@@ -75,15 +75,15 @@ class LoopRank:
         check: bool,
         evaluation: Evaluation,
         files: ModelFiles,
-        settings: Settings,
+        decisions: Decisions,
         world: World,
     ) -> None:
+        settings = decisions.settings
         self.data = data
         self._model = model
         self._world = world
         self._on_meta = stored is not None
         self._cleanup = ExitStack()
-        self._init = settings.init
         redirect_dispatch_hooks(model, world.device, self._cleanup)
         self._optimizer = optimizer
         self._files = files
@@ -91,19 +91,19 @@ class LoopRank:
         self.cut = self._cut(stored=stored)
         self._cleanup.enter_context(self.cut.recipe.cleanup)
         if self._on_meta:  # its blocks read the weights themselves
-            settings = replace(settings, init=None, init_partial=False)
+            decisions = decisions.add(init=None, init_partial=False)
         criterion = WeightedMean(self.cut.recipe.plan.metrics)
         task = Task(model=self.cut, criterion=criterion, train=placeholder_split(), val=None, optimizer=optimizer)
         task = replace(task, evaluation=evaluation, model_files=files.as_tensors, own_batch_size=data.own_batch_size)
         task = replace(task, has_count=data.count is not None)
         if settings.dry_run or settings.measure:
-            train(settings, task, world)
+            train(decisions, task, world)
             raise SystemExit(0)
         if world.incarnation:
             raise _cannot_rejoin(world)
-        settings, task = prepare_run(settings, task, world)
-        settings, collectives = join_replicas(settings, world)
-        self.trainer, machine = open_worker(SteppedWorker, settings, task, collectives, hooks=_ShareWeights(task))
+        decisions, task = prepare_run(decisions, task, world)
+        decisions, collectives = join_replicas(decisions, world)
+        self.trainer, machine = open_worker(SteppedWorker, decisions, task, collectives, hooks=_ShareWeights(task))
         self._cleanup.enter_context(machine.until_preempted())
         self.generation = Generation(model, self.trainer)
         self._note_parameters()
@@ -211,7 +211,7 @@ class LoopRank:
         whole: Weights | None = weights
         if self._world.size != 1:
             whole = collect_weights(trainer, weights, on_disk=self._on_meta, model=self._model)
-        result = Result(settings=replace(trainer.settings, init=self._init), _weights=whole, _model=self._model)
+        result = Result(settings=trainer.plan.decisions.reported, _weights=whole, _model=self._model)
         trainer.raise_on_all(attempt(lambda: result.export(path, processing_class=self._files.processing_class)))
 
     def close(self) -> None:

@@ -82,7 +82,6 @@ W = TypeVar("W", bound=Worker)
 
 def prepare_run(decisions: Decisions, task: Task, world: World) -> tuple[Decisions, Task]:
     """Set up this process's logging, device and memory, check the layout, and decide what needs no other rank."""
-    decisions = Decisions.of(decisions)
     settings = decisions.settings
     set_log_level(settings.log_level)
     set_up_device(settings, world)

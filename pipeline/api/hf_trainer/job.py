@@ -34,7 +34,7 @@ from pipeline.datasets.user_batches import UserData, prepare_own_batches
 from pipeline.errors import PeerLost, Preempted, TooFewReplicas, UserError
 from pipeline.loading.counting import Count
 from pipeline.models.replay.released import Released
-from pipeline.replan.attempt_settings import for_this_attempt
+from pipeline.replan.attempt_settings import attempt_decisions
 from pipeline.replan.snapshots import Snapshots
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.settings import Settings
@@ -72,16 +72,15 @@ class TrainerJob:
         check_no_optimizer_options(options.given)
         check_loop_options(options)
         user_optimizer = UserOptimizer(model, optimizer)
-        settings = for_this_attempt(options.settings, world)
+        given = attempt_decisions(options.settings, world)
+        settings = given.settings
         self._must_split = options.settings.microbatches is not None  # a count that the launcher gives changes no loss
         self._accumulate = args.gradient_accumulation_steps
-        self.loop = LoopJob(
-            model, user_optimizer, settings, world, files=ModelFiles(model), check=True, close=self.close
-        )
+        self.loop = LoopJob(model, user_optimizer, given, world, files=ModelFiles(model), check=True, close=self.close)
         self.methods = ModelMethods(self.loop, self.call)
         self.gradients = UpdateGradients(self.loop)
         with logging_rank(world.rank):
-            logger.info(describe_batch(model, replace(settings, accumulate=self._accumulate), world))
+            logger.info(describe_batch(model, settings, world, accumulate=self._accumulate))
             set_up_device(settings, world)
 
     @property

@@ -77,13 +77,13 @@ class Updates:
         self._microbatch_numbers = itertools.count()
         self._compared_data: TrainingData | None = None
         self._verdict: Verdict | None = None  # on those data, if they differ between the ranks
-        loop.worker.max_microbatches = loop.worker.settings.num_microbatches * accumulate
+        loop.worker.max_microbatches = loop.batch.max_microbatches * accumulate
         if self._divides_batches and loss.has_labels and mean not in (Mean.NONE, Mean.ROUTER):
             logger.info(f"the loss of a batch is {mean.value}; if not, set trainer.loss_is_mean_over")
 
     @property
     def _divides_batches(self) -> bool:
-        return self._loop.worker.settings.num_microbatches * self._world.num_pipelines > 1
+        return self._loop.batch.max_microbatches * self._world.num_pipelines > 1
 
     def run(self, step: Step, data: TrainingData, gradients: UpdateGradients) -> LocalUpdate:
         """Make this pipeline's part of an update, inside `LoopJob.call`.
@@ -93,7 +93,7 @@ class Updates:
         """
         loop = self._loop
         worker = loop.worker
-        loop.before_step(loop.settings.global_batch_size(self._world.num_pipelines) * self._accumulate)
+        loop.before_step(loop.batch.global_size * self._accumulate)
         if data is not self._compared_data:
             self._compare_data(data, step)
         parts = self._own_parts(step)
@@ -133,19 +133,17 @@ class Updates:
         if self._mean is Mean.EVEN_BATCHES:
             is_mean = all(map(self._division.is_even, step.batches))
         if not is_mean and self._divides_batches:
-            is_split = self._must_split and self._loop.worker.settings.num_microbatches > 1
+            is_split = self._must_split and self._loop.batch.max_microbatches > 1
             self._peers.warn_once(_not_a_mean(self._mean, self._world, is_split=is_split))
         return is_mean or self._must_split
 
     def _parts_of(self, pipeline: int, step: Step, *, splits: bool) -> list[Part]:
-        settings = self._loop.settings
-        sizes = [
-            settings.batch_size_of(index) if index in self.live else 0 for index in range(self._world.num_pipelines)
-        ]
-        count = settings.microbatches_of(pipeline) if splits else 1  # a checkpoint may change it
+        planned = self._loop.batch
+        sizes = [planned.sizes[index] if index in self.live else 0 for index in range(self._world.num_pipelines)]
+        count = planned.microbatches[pipeline] if splits else 1  # a checkpoint may change it
 
         # The live pipelines take over the samples of the lost ones.
-        growth = math.ceil(settings.global_batch_size(self._world.num_pipelines) / sum(sizes))
+        growth = math.ceil(planned.global_size / sum(sizes))
         division = replace(self._division, parts=count * growth)
         return division.microbatches(step, lambda size: shares(range(size), sizes)[pipeline], self._microbatch_numbers)
 

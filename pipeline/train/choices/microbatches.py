@@ -71,12 +71,6 @@ def kept_microbatches(decisions: Decisions, stored: Mapping[str, Any], *, worker
     return count
 
 
-def with_stored_microbatches(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Settings:
-    """Return the settings with the count of a checkpoint's `stored` ones, unless one is given."""
-    count = kept_microbatches(Decisions(settings), stored, workers=workers)
-    return settings if count is None else replace(settings, microbatches=count)
-
-
 def _kept(settings: Settings, stored: Mapping[str, Any], *, workers: int) -> Choice | None:
     """Return the checkpoint's count, if this run can use it."""
     if not stored or settings.nominal_batch_sizes:  # with nominal sizes, the pipelines' shares have changed

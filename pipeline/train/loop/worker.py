@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from dataclasses import replace
 from functools import partial
 from threading import RLock
 from time import perf_counter, time
@@ -117,10 +116,6 @@ class Worker(ABC):
     def settings(self) -> Settings:
         """The options in effect, which are the plan's."""
         return self.plan.settings
-
-    @settings.setter
-    def settings(self, settings: Settings) -> None:
-        self.plan = replace(self.plan, decisions=self.plan.decisions.add(microbatches=settings.microbatches))
 
     # --- what a loop supplies
 
