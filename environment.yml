@@ -28,6 +28,7 @@ dependencies:
       - "msgspec>=0.22"
       - "greenlet>=3.0"
       - "psutil>=5.9"
+      - "xxhash>=3.4"
       - "typing_extensions>=4.10"
       - "rich>=13.0"
       - "tensorboard>=2.14"

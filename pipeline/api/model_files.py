@@ -23,6 +23,7 @@ from pipeline.checkpointing.pretrained import open_source
 from pipeline.checkpointing.weight_matching import ModelState, match
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.models.mapped.weights import map_again
 from pipeline.models.module_copies import with_tensors
 from pipeline.models.replay.units import named_state
 
@@ -184,3 +185,4 @@ def load_exported(model: nn.Module, path: Path) -> None:
         read = readers.pop(id(tensor), None)  # a tied weight is read once
         if read is not None and not tensor.is_meta:
             tensor.detach().copy_(read())
+            map_again(tensor)

@@ -35,6 +35,45 @@ NO_FIRST_GPU = Patch(
     "TrainingArguments select GPU 0, which would leave every rank's context on it.",
 )
 
+# --- weights in mapped files, and quantised ones
+
+LARGE_SAFETENSORS = Patch(
+    "transformers",
+    "modeling_utils.safe_open safetensors.torch.safe_open",
+    "safetensors cannot map a file that is larger than the host's memory.",
+)
+MAPPED_LOADING = Patch(
+    "transformers",
+    "modeling_utils.convert_and_load_state_dict_in_model core_model_loading.set_param_for_module",
+    "Every rank would keep all the weights that from_pretrained converts.",
+)
+MAPPED_CHANGES = Patch(
+    "torch",
+    "Module._apply Module._load_from_state_dict Parameter.__deepcopy__",
+    "Converting, overwriting or copying a mapped model would put all of it into every rank's memory.",
+)
+MAPPED_ADAPTERS = Patch(
+    "peft",
+    "tuners_utils.onload_layer BaseTunerLayer._move_adapter_to_device_of_base_layer "
+    "other.prepare_model_for_kbit_training Module.parameters",
+    "Merging, initialisations such as PiSSA, and the preparation for k-bit training rewrite the base weights.",
+)
+SHARED_QUANTISING = Patch(
+    "bitsandbytes",
+    "Params4bit._quantize Int8Params._quantize",
+    "Every rank would quantise the whole model, on its CPU, and keep the result.",
+)
+DEFERRED_MOVES = Patch(
+    "transformers",
+    "modeling_utils._get_device_map PreTrainedModel.device Module.to Module.cuda",
+    "Every rank would put the whole model on a GPU before the Trainer splits it.",
+)
+DORA_WEIGHT = Patch(
+    "peft",
+    "dora.dequantize_module_weight",
+    "On a CPU it replaces a quantised layer's Parameter in every forward, and stages know their weights by identity.",
+)
+
 # --- a Trainer's training
 
 ACCELERATOR = Patch(

@@ -3,6 +3,8 @@
 In a `Probe` the model's Parameter objects stay, but none has its own memory. Each is a placeholder on the probe's
 device, or a throwaway copy while it is needed. So the weights cannot be written, and one layer's are on the device at a
 time. Buffers and other tensors are copies, and attributes, closures and gradients are restored at the end.
+
+On the CPU, a weight in a mapped file needs no copy: the trial borrows its memory, and the kernel undoes any writes.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from typing_extensions import override
 from pipeline.errors import UserError
 from pipeline.models import stand_ins
 from pipeline.models.global_rng import kept_generators
+from pipeline.models.mapped.memory import discard_writes, equals_its_file
 from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.quantised import Attached, attached_tensors
 from pipeline.models.tensor_access import (
@@ -94,6 +97,9 @@ class Probe(TorchFunctionMode):
         self.change_trained: Callable[[str, Tensor], object] | None = None
         self._originals: dict[int, _Original] = {}
         self._loaded: set[int] = set()
+        self._borrowed: dict[
+            int, Tensor
+        ] = {}  # the mapped memory that weights have had in place of a copy, by their ids
         self._moved = ExitStack()  # returns wrapper subclasses, which keep their memory, to their own device
         self._attached: dict[int, list[tuple[Attached, Tensor]]] = {}  # by the id of their parameter
         self._large: dict[int, str] = {}  # the matrices that can be sketched
@@ -147,6 +153,7 @@ class Probe(TorchFunctionMode):
         self.unload()
         self.note_writes()
         with _plainly():
+            self._restore_borrowed()
             self.python_state.restore()
             for original in self._originals.values():
                 _clear(original)
@@ -161,6 +168,20 @@ class Probe(TorchFunctionMode):
         if (substitute := self.substitutes.get(id(original.tensor))) is not None:
             return substitute.to(original.device, dtype, copy=True, memory_format=torch.contiguous_format)
         return original.value.to(original.device, dtype, copy=True)
+
+    def _borrow_or_copy(self, original: _Original) -> Tensor:
+        value = original.value
+        assert value is not None
+        is_converted = value.device != original.device or value.dtype != self._dtype_of(value)
+        if is_converted or id(original.tensor) in self.substitutes or not equals_its_file(value):
+            return self._copy_of(original)
+        self._borrowed[id(original.tensor)] = value
+        return value
+
+    def _restore_borrowed(self) -> None:
+        """Undo all writes to mapped weights, also those through a view that has outlived `unload`."""
+        for value in self._borrowed.values():
+            discard_writes(value)
 
     def _dtype_of(self, value: Tensor) -> torch.dtype:
         is_converted = self.in_float32 and value.dtype in (torch.float16, torch.bfloat16)
@@ -200,14 +221,14 @@ class Probe(TorchFunctionMode):
             if value is None and original.value.is_meta and id(tensor) not in self.substitutes:
                 value = stand_in(original.name, original.value, self.device)
             elif value is None:
-                value = self._copy_of(original)
+                value = self._borrow_or_copy(original)
                 if original.requires_grad and self.change_trained is not None:
                     self.change_trained(original.name, value)
             _put(original, value)
 
     @property
     def can_sketch(self) -> bool:
-        """Whether the model has large matrices without values."""
+        """Whether the model has large matrices without values, or in mapped files."""
         return bool(self._large)
 
     @contextmanager
@@ -228,6 +249,8 @@ class Probe(TorchFunctionMode):
                 original = self._originals[self._loaded.pop()]
                 if _was_written(original):
                     self.written.add(id(original.tensor))
+                if id(original.tensor) in self._borrowed:
+                    discard_writes(self._borrowed[id(original.tensor)])
                 self._empty(original)
 
     def _empty(self, original: _Original) -> None:
@@ -263,6 +286,8 @@ class Probe(TorchFunctionMode):
 
     def _close(self) -> None:
         with _plainly():
+            self._restore_borrowed()
+            self._borrowed.clear()
             self._moved.close()
             self.python_state.restore()
             for original in self._originals.values():

@@ -13,11 +13,14 @@ from __future__ import annotations
 import copy
 import sys
 from collections.abc import Container, Iterator, Mapping
+from functools import cache
+from types import ModuleType
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
+from pipeline.core import patches
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.tensor_access import set_value
@@ -258,6 +261,9 @@ def prepare_for_training(model: nn.Module) -> None:
     On a CPU with AVX512-BF16, a 4-bit layer in evaluation mode repacks its weight for a kernel that has no backward.
     From then on no gradient passes through it, without an error.
     """
+    dora = sys.modules.get("peft.tuners.lora.dora")
+    if dora is not None and any(quantised_layers(model)):
+        _keep_weights_under_dora(dora)
     repacked = False
     for _, layer in quantised_layers(model):
         if _is_int8(layer):
@@ -276,3 +282,18 @@ def prepare_for_training(model: nn.Module) -> None:
             "warning: a forward in evaluation mode has made bitsandbytes round the scales of the 4-bit weights to "
             "bfloat16; to train on the exact ones, load the model again"
         )
+
+
+@cache
+def _keep_weights_under_dora(dora: ModuleType) -> None:
+    dequantise = patches.DORA_WEIGHT.original(dora, "dequantize_module_weight")
+
+    def dequantise_and_keep(layer: Any) -> Any:
+        if not is_quantised(layer):
+            return dequantise(layer)
+        weight = layer.weight
+        values = dequantise(layer)
+        layer.weight = weight
+        return values
+
+    patches.DORA_WEIGHT.set(dora, dequantize_module_weight=dequantise_and_keep)

@@ -2,6 +2,7 @@
 
 A small weight gets random values. A large matrix of a linear layer or an embedding can be *sketched* instead: it is
 the product of two thin random factors, and is never formed. So tracing a model of any size takes little time.
+Large matrices in mapped files are sketched too, since every trial would read them from disk, or copy them to the GPU.
 """
 
 from __future__ import annotations
@@ -15,8 +16,10 @@ import torch
 from torch import Tensor, nn
 from torch._subclasses.fake_tensor import unset_fake_temporarily
 from torch.nn import functional
+from torch.nn.parameter import is_lazy
 
-from pipeline.models.quantised import layer_classes
+from pipeline.models.mapped.memory import is_mapped
+from pipeline.models.quantised import is_quantised, layer_classes
 
 POOL, STD = 65521, 0.02  # the random values that stand-in weights repeat; a prime number of them
 SCALE = 0.05  # of a quantised weight's blocks
@@ -50,13 +53,18 @@ def _pool() -> Tensor:
 
 
 def large_matrices(model: nn.Module) -> dict[int, str]:
-    """Return id -> name of the model's weights that have no values, and are worth sketching."""
-    found = {}
+    """Return id -> name of the model's weights that have no values or are mapped, and are worth sketching."""
+    paths = {}
     for path, module in model.named_modules():
         weight = module._parameters.get("weight") if isinstance(module, nn.Linear | nn.Embedding) else None
-        if weight is not None and weight.is_meta and weight.numel() >= LARGE_MATRIX:
-            found[id(weight)] = path
-    return found
+        if weight is None or is_lazy(weight):
+            continue
+        elements = weight.numel()
+        if is_quantised(module):  # its weight is packed
+            elements = module.in_features * module.out_features
+        if elements >= LARGE_MATRIX and (weight.is_meta or is_mapped(weight.data)):
+            paths[id(weight)] = path
+    return paths
 
 
 def is_sketched(function: Callable[..., Any], names: dict[int, str], args: Any) -> bool:

@@ -7,6 +7,7 @@ import mmap
 import os
 import sys
 import weakref
+from bisect import bisect_left, insort
 from collections.abc import Callable
 from functools import cache
 
@@ -23,10 +24,10 @@ _PAGEMAP_ENTRY_BYTES = 8
 _PAGEMAP_FLAGS_SHIFT = 61
 _PRIVATE_PAGE_FLAGS = (0b100, 0b010)
 
-_mappings: dict[int, int] = {}  # address -> length
+_mappings: list[tuple[int, int]] = []  # (address, length), sorted
 
 
-def map_file(descriptor: int, *, when_unmapped: Callable[[], None] | None = None) -> ctypes.Array[ctypes.c_char]:
+def map_file(descriptor: int, *, when_unmapped: Callable[[], None] | None = None) -> memoryview:
     """Return a copy-on-write mapping of a whole file, which lasts as long as it or a tensor in it does.
 
     The file may be larger than the host's memory, unlike with `torch.from_file`. No descriptor stays open, unlike with
@@ -36,17 +37,17 @@ def map_file(descriptor: int, *, when_unmapped: Callable[[], None] | None = None
     protection = mmap.PROT_READ | mmap.PROT_WRITE
     address = _libc().mmap(None, length, protection, mmap.MAP_PRIVATE | _MAP_NORESERVE, descriptor, 0)
     if address == _MAP_FAILED:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
-    _mappings[address] = length
+        raise _last_error()
+    insort(_mappings, (address, length))
     mapping = (ctypes.c_char * length).from_address(address)
-    finaliser = weakref.finalize(mapping, _unmap, address, when_unmapped)
+    finaliser = weakref.finalize(mapping, _unmap, address, length, when_unmapped)
     finaliser.atexit = False  # other exit handlers may still read the tensors
-    return mapping
+    return memoryview(mapping).cast("B")
 
 
-def _unmap(address: int, when_unmapped: Callable[[], None] | None) -> None:
-    _libc().munmap(address, _mappings.pop(address))
+def _unmap(address: int, length: int, when_unmapped: Callable[[], None] | None) -> None:
+    _mappings.remove((address, length))
+    _libc().munmap(address, length)
     if when_unmapped is not None:
         when_unmapped()
 
@@ -57,7 +58,13 @@ def _libc() -> ctypes.CDLL:
     libc.mmap.restype = ctypes.c_void_p
     libc.mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long)
     libc.munmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
+    libc.madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
     return libc
+
+
+def _last_error() -> OSError:
+    number = ctypes.get_errno()
+    return OSError(number, os.strerror(number))
 
 
 def is_plain_on_host(tensor: Tensor) -> bool:
@@ -68,21 +75,49 @@ def is_plain_on_host(tensor: Tensor) -> bool:
 
 def is_mapped(tensor: Tensor) -> bool:
     """Whether a tensor lies in a mapping that `map_file` has made."""
-    if not is_plain_on_host(tensor):
+    if not _mappings or not is_plain_on_host(tensor):
         return False
     address = tensor.data_ptr()
-    return any(start <= address < start + length for start, length in _mappings.copy().items())
+    index = bisect_left(_mappings, (address + 1, 0))
+    return any(start <= address < start + length for start, length in _mappings[index - 1 : index])
 
 
 def private_bytes(tensor: Tensor) -> int:
     """Return how much of a contiguous host tensor no file backs. A mapped page becomes private when it is written."""
-    first_page = tensor.data_ptr() // mmap.PAGESIZE
-    pages = tensor.nbytes // mmap.PAGESIZE
-    try:
-        with open("/proc/self/pagemap", "rb", buffering=0) as table:
-            table.seek(first_page * _PAGEMAP_ENTRY_BYTES)
-            entries = np.frombuffer(table.read(pages * _PAGEMAP_ENTRY_BYTES), np.uint64)
-    except OSError:  # other systems and some sandboxes do not tell
+    if not _has_pagemap():
         return 0 if is_mapped(tensor) else tensor.nbytes
-    private_pages = np.isin(entries >> np.uint64(_PAGEMAP_FLAGS_SHIFT), _PRIVATE_PAGE_FLAGS).sum()
-    return int(private_pages) * mmap.PAGESIZE
+    return _count_private(_pages_of(tensor.data_ptr(), tensor.nbytes)) * mmap.PAGESIZE
+
+
+def equals_its_file(tensor: Tensor) -> bool:
+    """Whether a tensor is mapped and none of its pages was written, so that `discard_writes` would restore it."""
+    return is_mapped(tensor) and tensor.is_contiguous() and _has_pagemap() and not private_bytes(tensor)
+
+
+def discard_writes(tensor: Tensor) -> None:
+    """Give the pages of a contiguous mapped tensor the content of their file again."""
+    pages = _pages_of(tensor.data_ptr(), tensor.nbytes)
+    if _libc().madvise(pages.start * mmap.PAGESIZE, len(pages) * mmap.PAGESIZE, mmap.MADV_DONTNEED):
+        raise _last_error()
+
+
+def _pages_of(address: int, length: int) -> range:
+    last_address = address + length - 1
+    return range(address // mmap.PAGESIZE, last_address // mmap.PAGESIZE + 1)
+
+
+def _count_private(pages: range) -> int:
+    with open("/proc/self/pagemap", "rb") as table:
+        table.seek(pages.start * _PAGEMAP_ENTRY_BYTES)
+        entries = np.frombuffer(table.read(len(pages) * _PAGEMAP_ENTRY_BYTES), np.uint64)
+    return int(np.isin(entries >> np.uint64(_PAGEMAP_FLAGS_SHIFT), _PRIVATE_PAGE_FLAGS).sum())
+
+
+@cache
+def _has_pagemap() -> bool:
+    """Whether the kernel tells which pages are private; other systems and some sandboxes do not."""
+    private_byte = ctypes.c_char(1)
+    try:
+        return _count_private(_pages_of(ctypes.addressof(private_byte), 1)) == 1
+    except OSError:
+        return False

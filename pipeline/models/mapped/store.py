@@ -11,19 +11,19 @@ import atexit
 import ctypes
 import errno
 import fcntl
-import hashlib
 import os
 import shutil
 import socket
 import time
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import BinaryIO
 
 import psutil
 import torch
+import xxhash
 from torch import Tensor
 
 from pipeline.core.io.formatting import human_bytes
@@ -55,6 +55,7 @@ class Store:
         self.directory = directory
         self._paths: set[Path] = set()
         self._warned_of: set[str] = set()
+        self._is_short_of_space = False
 
     def map(self, tensor: Tensor) -> Tensor:
         """Return a tensor with the same values and strides in a mapped file. Writing to it changes only that tensor.
@@ -97,7 +98,7 @@ class Store:
             _delete_if_unused(path)
             raise
         report_progress()
-        return memoryview(mapping).cast("B")[_HEADER_BYTES:]
+        return mapping[_HEADER_BYTES:]
 
     def _complete_and_lock(self, file: BinaryIO, make: Callable[[], bytes | memoryview]) -> None:
         deadline = time.monotonic() + WRITER_TIMEOUT_S
@@ -111,6 +112,8 @@ class Store:
                 time.sleep(_POLL_S)
 
     def _write(self, file: BinaryIO, content: bytes | memoryview) -> None:
+        if self._is_short_of_space:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         self.check_space(len(content))
         file.truncate(0)  # an earlier writer may have been killed
         file.write(len(content).to_bytes(_HEADER_BYTES, "little"))
@@ -124,6 +127,27 @@ class Store:
         if free_bytes < needed_bytes + SPARE_BYTES:
             needed = f"{human_bytes(needed_bytes)} and {human_bytes(SPARE_BYTES)} to spare"
             raise OSError(errno.ENOSPC, f"they need {needed}, but {human_bytes(free_bytes)} are free")
+
+    @contextmanager
+    def if_space_for(self, needed_bytes: int) -> Iterator[None]:
+        """Context in which files of about this size are written, or else none, so that the disk is not filled."""
+        try:
+            if needed_bytes >= SMALLEST_BYTES:
+                self.check_space(max(0, needed_bytes - self._bytes_of_others()))  # another rank may be ahead
+        except OSError as error:
+            self.warn_of(error)
+            self._is_short_of_space = True
+        try:
+            yield
+        finally:
+            self._is_short_of_space = False
+
+    def _bytes_of_others(self) -> int:
+        total = 0
+        for path in set(self.directory.glob(f"*{SUFFIX}")) - self._paths:
+            with suppress(FileNotFoundError):
+                total += path.stat().st_size
+        return total
 
     def _prepare_directory(self) -> None:
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -177,7 +201,7 @@ def store_directory(environment: Mapping[str, str]) -> Path:
 
 def content_hash(tensor: Tensor) -> str:
     """Return a name for the bytes of a contiguous host tensor."""
-    return hashlib.sha256(_memory_of(tensor)).hexdigest()
+    return xxhash.xxh3_128_hexdigest(_memory_of(tensor))
 
 
 def _memory_of(tensor: Tensor) -> memoryview:
