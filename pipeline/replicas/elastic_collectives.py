@@ -223,10 +223,12 @@ class ElasticCollectives:
         world = self.world
         rows = [[world.places[rank].host for rank in world.placement.ranks_of(p)] for p in range(world.num_pipelines)]
         by_stage = tuple(zip_longest(*rows, fillvalue=""))
-        settings = self.settings
+        rules = make_job_rules(
+            self.settings, by_stage, servers=len(world.identity.servers), depths=world.placement.depths
+        )
         if world.identity.threads:
-            settings = replace(settings, heartbeat_timeout=max(settings.heartbeat_timeout, THREADS_HEARTBEAT_S))
-        return make_job_rules(settings, by_stage, servers=len(world.identity.servers), depths=world.placement.depths)
+            rules = replace(rules, heartbeat_timeout_s=max(rules.heartbeat_timeout_s, THREADS_HEARTBEAT_S))
+        return rules
 
     def _find_servers(self, key: bytes) -> None:
         found, self._server = find_servers(self.world, key)
