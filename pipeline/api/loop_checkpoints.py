@@ -31,7 +31,8 @@ from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.bound import MEMBER_LISTS
 from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train.checks.data import StoredFingerprint, check_resumed_data, stored_fingerprint
-from pipeline.train.loop.stepped import LOOP_STATE, SteppedWorker
+from pipeline.train.loop.session import LOOP_STATE
+from pipeline.train.loop.stepped import SteppedWorker
 from pipeline.train.lr.user_scheduler import is_torch_scheduler, same_schedule
 from pipeline.train.plan import Split
 from pipeline.train.saving.user_optimizer import UserOptimizerState, check_same_optimizer
@@ -98,11 +99,11 @@ class LoopCheckpoints:
         Raises:
             UserError: on all ranks, if the directory has another run's checkpoints or cannot be written.
         """
-        trainer.raise_on_all(attempt(lambda: self._check_writable(directory)))
+        trainer.session.raise_on_all(attempt(lambda: self._check_writable(directory)))
         scheduler_values: dict[str, Any] = {}
         if scheduler is not None:
             scheduler_values = {"class": type(scheduler).__name__, "state": encode(scheduler.state_dict())}
-        trainer.save(directory, scheduler_values, fingerprint=self._data)
+        trainer.session.save_to(directory, trainer.steps, scheduler_values, fingerprint=self._data)
         self._loaded = "", None
         self._own.add(directory.resolve())
 

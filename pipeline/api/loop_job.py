@@ -41,6 +41,7 @@ from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train.choices.microbatches import kept_microbatches
 from pipeline.train.decisions import Decisions
+from pipeline.train.loop.session import Vote
 from pipeline.train.loop.stepped import SteppedWorker
 from pipeline.train.plan import BatchPlan, Evaluation
 
@@ -252,7 +253,7 @@ class LoopJob:
             result.export(path, processing_class=self.files.processing_class)
         else:
             self.check_started("export")
-            self.started.agree(EXPORT + os.fspath(path))
+            self.started.agree(EXPORT, Vote(exports=frozenset({os.fspath(path)})))
 
     def join_export(self) -> None:
         """Take part in another rank's export, on a rank that waits to generate."""

@@ -34,15 +34,16 @@ from pipeline.models.shared import with_all_ties
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.optim.user import UserOptimizer
 from pipeline.train.decisions import Decisions
+from pipeline.train.loop.session import Vote
 from pipeline.train.loop.stepped import SteppedWorker
 from pipeline.train.plan import Evaluation, Task
 from pipeline.train.run import train, write_trace
 from pipeline.train.run_hooks import RunHooks
 from pipeline.train.startup import join_replicas, open_worker, prepare_run
 
-EXPORT = "export "  # the start of the action that also names the path
+EXPORT = "export"
 GENERATE = "generate"  # the action of a rank that only takes part in an export, before it generates
-REBUILD = "rebuild"  # beside an action: the model has other trained parameters than the stage
+NO_DETAILS = Vote()
 
 
 class _ShareWeights(RunHooks):
@@ -145,7 +146,7 @@ class LoopRank:
                     self._check_may_change(name, is_new=id(parameter) not in known)
         if self.trainer.collectives.is_elastic:
             self.generation.announce(Call.OTHER)
-        elif self.agree("step", rebuild=bool(changed)):
+        elif self.agree("step", Vote(rebuild=bool(changed))).rebuild:
             self.trainer.rebuild(self._new_task)
             self._note_parameters()
 
@@ -177,33 +178,31 @@ class LoopRank:
             if loan.owner_name in owners:
                 release(loan.leaf, f"{loan.owner_name} is on stage {owners[loan.owner_name]}", stage.device)
 
-    def agree(self, action: str, *, rebuild: bool = False) -> bool:
-        """Wait until all live ranks are about to take this action, such as "save", or have exported.
+    def agree(self, action: str, details: Vote = NO_DETAILS) -> Vote:
+        """Wait until all live ranks are about to take this action, such as "save", and return their vote.
 
-        Ranks that do not call `export` take part in another rank's here, at their next call. Return whether any
-        rank has asked to `rebuild` the stages.
+        Ranks that do not call `export` take part in another rank's here, at their next call.
+
+        Args:
+            details: the rest of this rank's vote, such as the path of its export.
 
         Raises:
-            UserError: on all ranks, if they differ otherwise, or the export fails.
+            UserError: on all ranks, if their actions differ otherwise, or the export fails.
         """
+        local_vote = details._replace(calls={action: 1})
         while True:
             if action != GENERATE:
-                self.generation.announce(Call.EXPORT if action.startswith(EXPORT) else Call.OTHER)
-            actions = self.trainer.collectives.sum_over_all({action: 1.0, REBUILD: float(rebuild)})
-            must_rebuild = bool(actions.pop(REBUILD, 0.0))
-            exports = sorted(name for name in actions if name.startswith(EXPORT))
-            if len(exports) > 1 or (len(actions) > 1 and not exports):
-                calls = " while ".join(f"{ranks:g} call pipe.{name}" for name, ranks in sorted(actions.items()))
-                raise UserError(
-                    f"of the ranks, {calls}; all must make the same calls, so do not branch on is_main or on the loss "
-                    "of a step, and under all-reduce give every pipeline the same number of batches"
-                )
-            if action != "step" or exports:
+                self.generation.announce(Call.EXPORT if action == EXPORT else Call.OTHER)
+            vote = self.trainer.session.vote(local_vote)
+            _check_same_calls(vote)
+            if action != "step" or vote.exports:
                 self.trainer.average_statistics()
-            if exports:
-                self._export(Path(exports[0].removeprefix(EXPORT)))
-            if not exports or action in (*exports, GENERATE):
-                return must_rebuild
+            if not vote.exports:
+                return vote
+            (path,) = vote.exports
+            self._export(Path(path))
+            if action in (EXPORT, GENERATE):
+                return vote
 
     def _export(self, path: Path) -> None:
         trainer = self.trainer
@@ -212,7 +211,9 @@ class LoopRank:
         if self._world.size != 1:
             whole = collect_weights(trainer, weights, on_disk=self._on_meta, model=self._model)
         result = Result(settings=trainer.plan.decisions.reported, _weights=whole, _model=self._model)
-        trainer.raise_on_all(attempt(lambda: result.export(path, processing_class=self._files.processing_class)))
+        trainer.session.raise_on_all(
+            attempt(lambda: result.export(path, processing_class=self._files.processing_class))
+        )
 
     def close(self) -> None:
         """Write the trace, if one was asked for, and leave the job."""
@@ -225,6 +226,20 @@ class LoopRank:
         trainer.collectives.close()
         if failure:
             raise UserError(failure)
+
+
+def _check_same_calls(vote: Vote) -> None:
+    """Raise `UserError` unless all ranks make the same call, or some of them make the same export."""
+    if len(vote.exports) > 1:
+        calls = [f"some call pipe.export {path}" for path in sorted(vote.exports)]
+    elif len(vote.calls) > 1 and not vote.exports:
+        calls = [f"{ranks} call pipe.{action}" for action, ranks in sorted(vote.calls.items())]
+    else:
+        return
+    raise UserError(
+        f"of the ranks, {' while '.join(calls)}; all must make the same calls, so do not branch on is_main or on the "
+        "loss of a step, and under all-reduce give every pipeline the same number of batches"
+    )
 
 
 def _cannot_rejoin(world: World) -> PeerLost:

@@ -155,7 +155,7 @@ def train_rank(
         collectives.barrier()
         watched.enter_context(ending_if_hung(trainer))  # not before: skipping a stream may take any time
         started = perf_counter()
-        with machine.until_preempted(), trainer.interrupts.watching():
+        with machine.until_preempted(), trainer.interruptible():
             trainer.run()
         warn_if_slowdown_unused(
             trainer.slowdowns, world.places, perf_counter() - started, f"--hetero {trainer.settings.hetero}"

@@ -60,7 +60,7 @@ class CheckpointMixin(TrainerBase):
                 (directory / name).unlink(missing_ok=True)
             shutil.rmtree(directory / STATE_DIRECTORY, ignore_errors=True)
         super()._save_checkpoint(model, trial)
-        job.vote({})
+        job.vote()
         if self.args.should_save and self._world.control is not None and self._shares_output_dir:
             self._world.control.publish(LAST_CHECKPOINT, str(directory))
 

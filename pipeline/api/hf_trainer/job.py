@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, ClassVar
@@ -27,19 +27,17 @@ from pipeline.api.loop_job import LoopJob
 from pipeline.api.loop_options import check_loop_options
 from pipeline.api.model_files import ModelFiles
 from pipeline.api.options import resolve_options
-from pipeline.cluster.signals import current_watch
 from pipeline.cluster.world import World
-from pipeline.core.log import STDOUT, get_logger, logging_rank
+from pipeline.core.log import get_logger, logging_rank
 from pipeline.datasets.user_batches import UserData, prepare_own_batches
 from pipeline.errors import PeerLost, Preempted, TooFewReplicas, UserError
 from pipeline.loading.counting import Count
 from pipeline.models.replay.released import Released
 from pipeline.replan.attempt_settings import attempt_decisions
 from pipeline.replan.snapshots import Snapshots
-from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.settings import Settings
 from pipeline.stage.optim.user import UserOptimizer, check_no_optimizer_options
-from pipeline.train.loop.interrupts import Decision, decide, signal_votes
+from pipeline.train.loop.session import Vote
 from pipeline.train.plan import Evaluation
 from pipeline.train.startup import set_up_device
 
@@ -183,16 +181,12 @@ class TrainerJob:
 
     # --- between two updates
 
-    def vote(self, wishes: Mapping[str, bool]) -> tuple[set[str], Decision]:
-        """Return what any rank wishes, and what follows from the signals that ranks have received; also a barrier."""
+    def vote(self, wishes: Iterable[str] = ()) -> Vote:
+        """Return what any rank's callbacks wish, with the job's signals and clocks; also a barrier."""
         with self.call():
-            self.loop.agree("step")
-            votes = {name: 1.0 for name, is_wished in wishes.items() if is_wished}
-            votes |= signal_votes(current_watch(), self.world, elastic=self.loop.worker.collectives.is_elastic)
-            total = self.peers.add_up(votes)
-        wished = total.keys() & wishes.keys()
-        decision = decide(total, live=len(self._updates.live), min_replicas=self.settings.min_replicas or 1)
-        return wished, decision
+            vote = self.loop.started.agree("step", Vote(wishes=frozenset(wishes)))
+            self.peers.check_connected()  # else the vote is this rank's alone
+        return vote
 
     def synchronise(self) -> None:
         """Give all pipelines the same weights and statistics, which under local SGD they do not have in general."""
@@ -200,28 +194,23 @@ class TrainerJob:
             self.loop.agree("evaluate or pipe.save")
             self.loop.worker.end_own_batches()
 
-    def stop(self, decision: Decision, step: int) -> None:
+    def stop(self, vote: Vote, step: int) -> None:
         """Leave the job after the checkpoint that a signal has asked for, if this pipeline is to.
 
         Raises:
             Preempted: it is.
         """
-        if not decision.whole_job and self.pipeline not in decision.leaving:
-            self._updates.live = [pipeline for pipeline in self._updates.live if pipeline not in decision.leaving]
-            return
-        announces = self.is_main if decision.whole_job else self.world.stage == 0
-        if announces:
-            who = current_watch().announcement(decision.number, None if decision.whole_job else self.pipeline)
-            with logging_rank(0):
-                logger.warning(f"{who} after {step} steps", extra=STDOUT)
-        replicas = self.loop.worker.replicas
-        if isinstance(replicas, ElasticReplicas) and not decision.whole_job:
-            replicas.leave()
-        else:
-            with suppress(PeerLost, TooFewReplicas):  # the checkpoint is complete, whoever goes away now
-                self.close()
-        self.loop.has_failed = True
-        raise Preempted(decision.number, whole_job=decision.whole_job)
+        live = self._updates.live
+        try:
+            with logging_rank(self.world.rank):
+                self.loop.worker.session.stop_if_signalled(vote, live=len(live), progress=f"{step} steps")
+        except Preempted as stop:
+            if stop.whole_job:
+                with suppress(PeerLost, TooFewReplicas):  # the checkpoint is complete, whoever goes away now
+                    self.close()
+            self.loop.has_failed = True
+            raise
+        self._updates.live = [pipeline for pipeline in live if pipeline not in vote.leaving]
 
     def of_main(self, value: Any) -> Any:
         return self.peers.of_main(value)
@@ -286,10 +275,10 @@ class TrainerJob:
         with self.call():
             self.loop.agree("pipe.save")
             snapshots.connect(self.loop.worker.collectives, output_dir)
-            self.loop.worker.snapshots = snapshots
+            self.loop.worker.session.start_clocks(snapshots)
 
     def snapshot(self, values: Mapping[str, Any], *, background: bool) -> None:
         """Take a snapshot with these JSON values, after `synchronise`."""
         with self.call():
             self.loop.agree("save")
-            self.loop.worker.snapshot(values, background=background)
+            self.loop.worker.session.snapshot(self.loop.steps, background=background, values=values)

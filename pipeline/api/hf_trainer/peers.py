@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import torch.distributed as dist
@@ -46,21 +46,17 @@ class Peers:
             with logging_rank(0 if self._loop.is_main else -1):
                 logger.warning(f"warning: {text}")
 
-    def add_up(self, values: Mapping[str, float]) -> dict[str, float]:
-        total = self._loop.worker.collectives.sum_over_all(dict(values))
-        self._check_connected()  # else `total` is this rank's alone
-        return total
-
     def combine(self, value: Any, reduce: Callable[[list[Any]], Any]) -> Any:
         """Return what `reduce` makes of the live ranks' JSON values."""
         try:
             return combine(self._loop.worker.collectives, value, reduce)
         except DEFERRED_ERRORS:
             self._loop.has_failed = True
-            self._check_connected()
+            self.check_connected()
             raise
 
-    def _check_connected(self) -> None:
+    def check_connected(self) -> None:
+        """Raise the reason if this rank is cut off from an elastic job; needs no other rank."""
         collectives = self._loop.worker.collectives
         if isinstance(collectives, ElasticCollectives):
             client = collectives.elastic_group.client

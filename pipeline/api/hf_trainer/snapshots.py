@@ -5,18 +5,15 @@ from __future__ import annotations
 import shutil
 from base64 import b64decode, b64encode
 from collections.abc import Callable
-from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from time import monotonic
 
 from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME
 
 from pipeline.api.hf_trainer.job import TrainerJob
-from pipeline.core.options.value_parsers import duration_s
 from pipeline.errors import UserError
 from pipeline.replan.snapshots import Snapshots
-from pipeline.train.loop.stepped import LOOP_STATE
+from pipeline.train.loop.session import LOOP_STATE
 
 STATE_DIRECTORY = "heturun"  # in checkpoint-N: the stages' weights and optimiser state
 _FILES = (TRAINER_STATE_NAME, SCHEDULER_NAME, "rng_state.pth")
@@ -33,7 +30,7 @@ class TrainerSnapshots:
         self.snapshots = snapshots
         directory = snapshots.resumed()
         self.resumed = None if directory is None else _unpack(directory, rank)
-        self._due_at: float | None = None  # None until the first step
+        self._has_begun = False  # until the first step
 
     def before_step(self, job: TrainerJob, output_dir: str, *, loads_best: bool) -> None:
         """Before the first step, find out whether the hosts share `output_dir`; called by all ranks.
@@ -41,32 +38,24 @@ class TrainerSnapshots:
         Raises:
             UserError: they do not, and the trainer `loads_best` model at the end.
         """
-        if self._due_at is None:
+        if not self._has_begun:
             job.use_snapshots(self.snapshots, output_dir)
             if loads_best and not self.snapshots.is_shared:
                 raise UserError(
                     f"load_best_model_at_end=True needs an output_dir that all hosts share, and {output_dir} is none; "
                     "give one, or leave it out"
                 )
-            self._restart_clock()
-
-    def _restart_clock(self) -> None:
-        self._due_at = monotonic() + (duration_s(self.snapshots.interval) or inf)
-
-    @property
-    def is_due(self) -> bool:
-        return self._due_at is not None and monotonic() >= self._due_at
+            self._has_begun = True
 
     def take(self, job: TrainerJob, write_files: Callable[[str], Path], *, background: bool) -> None:
         """Take a snapshot, on all ranks; `write_files` writes the small files below a directory, and returns where."""
-        if self._due_at is None:
+        if not self._has_begun:
             return
         job.synchronise()
         with TemporaryDirectory(prefix="heturun-") as directory:
             checkpoint = write_files(directory)
             files = {name: b64encode((checkpoint / name).read_bytes()).decode() for name in _FILES}
         job.snapshot(files, background=background)
-        self._restart_clock()
 
 
 def _unpack(snapshot: Path, rank: int) -> str:

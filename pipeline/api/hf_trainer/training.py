@@ -32,7 +32,7 @@ from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.replan.attempt_settings import for_this_attempt
 from pipeline.replan.snapshots import snapshots_for
-from pipeline.train.loop.interrupts import Decision
+from pipeline.train.loop.session import Vote
 
 logger = get_logger(__name__)
 
@@ -44,7 +44,6 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
 
     def __init__(self, *more: Any, **named: Any) -> None:
         self._batches: list[GlobalBatch] = []  # of the current update
-        self._wants_snapshot = False
         self._data_of_run = TrainingData(self)
         self._rest_of_step: ExitStack | None = None  # ends when the outermost `training_step` returns
         self.current_gradient_accumulation_steps = 1
@@ -63,7 +62,7 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
 
         def wait_for_everyone() -> None:
             if self._is_started:
-                self._running.vote({})
+                self._running.vote()
 
         self.accelerator.dataloader_config.dispatch_batches = False
         patches.ACCELERATOR.set(
@@ -216,40 +215,38 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         if not self._is_started:
             return super()._maybe_log_save_evaluate(*more, **named)
         control = self.control
-        decision = self._agree()
+        vote = self._agree()
         if self._running.data_differ:  # the loop has counted this rank's own batches
             counted = [self.current_flos, self.state.num_input_tokens_seen]
             self.current_flos, self.state.num_input_tokens_seen = self._running.of_main(counted)
-        if decision.number:
+        if vote.signal:
             control.should_evaluate = False
             control.should_save = False
         saves = control.should_save
         is_due = control.should_log or control.should_evaluate or saves
         super()._maybe_log_save_evaluate(*more, **named)
-        if is_due and not decision.number:  # callbacks have run, and a signal may have come meanwhile
-            decision = self._agree()
-        self._stop_if_signalled(decision)
-        if self._wants_snapshot or saves:  # a relaunch prefers a snapshot, which all hosts can reach
+        if is_due and not vote.signal:  # callbacks have run, and a signal may have come meanwhile
+            vote = self._agree()
+        self._stop_if_signalled(vote)
+        if vote.snapshot_due or saves:  # a relaunch prefers a snapshot, which all hosts can reach
             self._snapshot(background=True)
         if self.control.should_training_stop:
             self._running.synchronise()
 
-    def _agree(self) -> Decision:
-        wishes = {name: getattr(self.control, name) for name in _WISHES}
-        wishes["snapshot"] = self._snapshots is not None and self._snapshots.is_due
-        wished, decision = self._running.vote(wishes)
-        vars(self.control).update(dict.fromkeys(wished - {"snapshot"}, True))
-        self._wants_snapshot = "snapshot" in wished
+    def _agree(self) -> Vote:
+        vote = self._running.vote(name for name in _WISHES if getattr(self.control, name))
+        for name in vote.wishes.intersection(_WISHES):
+            setattr(self.control, name, True)
         self._follow_main()
-        return decision
+        return vote
 
-    def _stop_if_signalled(self, decision: Decision) -> None:
-        if decision.number:
+    def _stop_if_signalled(self, vote: Vote) -> None:
+        if vote.signal:
             self._snapshot(background=False)
             if self._shares_output_dir:
                 self._save_checkpoint(self.model, None)
                 self.control = self.callback_handler.on_save(self.args, self.state, self.control)
-            self._running.stop(decision, self.state.global_step)
+            self._running.stop(vote, self.state.global_step)
 
 
 class _SteppedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
@@ -276,5 +273,5 @@ class _SaveOnSignal(transformers.TrainerCallback):
     def on_prediction_step(self, *_: Any, **__: Any) -> None:
         trainer = self._trainer
         if trainer.is_in_train and trainer._is_started:
-            _wished, decision = trainer._running.vote({})
-            trainer._stop_if_signalled(decision)
+            vote = trainer._running.vote()
+            trainer._stop_if_signalled(vote)

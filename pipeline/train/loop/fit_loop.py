@@ -11,8 +11,8 @@ full throughout it, also across epochs. Every rank runs the same code. Static an
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import closing, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from datetime import datetime
 from time import perf_counter
 from typing import Any
@@ -33,6 +33,8 @@ from pipeline.train.evaluation.best_weights import BestWeights
 from pipeline.train.evaluation.callbacks import TrainerControl
 from pipeline.train.evaluation.evaluator import PredictionOutput, Shard, prefixed
 from pipeline.train.evaluation.monitor import Monitor
+from pipeline.train.loop.interrupts import Interrupts
+from pipeline.train.loop.session import Session, Vote
 from pipeline.train.loop.worker import Worker, input_ranks
 from pipeline.train.saving.stateful import Stateful
 
@@ -54,8 +56,27 @@ class FitLoop(Worker):
         self.test_output = PredictionOutput(None, None, {})
         super().build()
         self.checkpoints.best_steps = self.monitor.best_steps
-        if self.step_schedule.cuts_on_request:
-            self.interrupts.is_requested = self.monitor.has_request
+        self.session = Session(self)
+        self._is_interruptible = self.settings.saves_state or self.step_schedule.cuts_on_request
+        self._interrupts = Interrupts(self.step_schedule, self.world, self.replicas, self._wants_sync_point)
+
+    @contextmanager
+    def interruptible(self) -> Iterator[None]:
+        """Let signals, clocks and callbacks cut segments short in the body, which calls `run`. Collective."""
+        if not self._is_interruptible:
+            yield
+            return
+        self.session.start_clocks(self.checkpoints.snapshots)
+        with self._interrupts.watching():
+            yield
+
+    def _wants_sync_point(self) -> bool:
+        is_requested = self.step_schedule.cuts_on_request and self.monitor.has_request()
+        return is_requested or self.session.is_time_to_vote()
+
+    @override
+    def gives_up_validation(self) -> bool:
+        return self._interrupts.pipeline_is_signalled()
 
     @override
     def own_states(self) -> list[Stateful]:
@@ -157,36 +178,29 @@ class FitLoop(Worker):
         shards: dict[str, Shard] | None = {}
         if validates:
             shards = self._run_validation(pipelines, index, self._may_give_up_validation())
-        decision = self.interrupts.vote(live=pipelines, validated=shards is not None)
-        if shards and not decision.unvalidated:
+        vote = Vote(unvalidated=shards is None)
+        if self._is_interruptible:
+            vote = self.session.vote(vote)
+        if shards and not vote.unvalidated:
             self._after_validation(shards)
             asked = monitor.agree(asked)
 
-        is_signalled = bool(decision.number)
+        is_signalled = vote.signal is not None
         stopping = is_signalled or asked.should_training_stop
-        is_wanted = self.settings.checkpoint is not None and (stopping or decision.due or asked.should_save)
-        if decision.snapshot or is_signalled:
-            self._snapshot(stopping=is_signalled, unvalidated=decision.unvalidated)
+        is_wanted = self.settings.checkpoint is not None and (stopping or vote.checkpoint_due or asked.should_save)
+        if vote.snapshot_due or is_signalled:
+            self.session.snapshot(batches, background=not is_signalled, unvalidated=vote.unvalidated)
         if self.settings.snapshot_every:
             # Most segments that end early do so for a snapshot, and need no checkpoint.
             is_planned = schedule.checkpoints(batches)
         else:
             is_planned = self.segments.checkpoints(segment)
         if is_wanted or is_planned:
-            self.interrupts.stop_clock()
-            self.checkpoints.save(
-                batches, stopping=stopping or monitor.awaits_checkpoints, unvalidated=decision.unvalidated
-            )
-            self.interrupts.restart_clock()
+            self.session.save(batches, stopping=stopping or monitor.awaits_checkpoints, unvalidated=vote.unvalidated)
             asked = monitor.saved(batches, asked)
-        self.interrupts.act(decision, updates=schedule.updates_after(batches))
+        self.session.stop_if_signalled(vote, live=pipelines, progress=f"{schedule.updates_after(batches)} updates")
         if asked.should_training_stop:
             self._end_after(segment + 1)
-
-    def _snapshot(self, *, stopping: bool, unvalidated: bool) -> None:
-        if self.settings.snapshot_every is not None:
-            self.checkpoints.snapshot(self.batches, background=not stopping, unvalidated=unvalidated)
-            self.interrupts.restart_snapshot_clock()
 
     def _end_after(self, segments: int) -> None:
         """End the run after this many segments."""
@@ -251,8 +265,8 @@ class FitLoop(Worker):
 
     def _save_unvalidated(self) -> None:
         if self.settings.saves_state and self.batches > self.step_schedule.start:
-            self._snapshot(stopping=True, unvalidated=True)
-            self.checkpoints.save(self.batches, stopping=True, unvalidated=True)
+            self.session.snapshot(self.batches, background=False, unvalidated=True)
+            self.session.save(self.batches, stopping=True, unvalidated=True)
             self.collectives.barrier()
 
     def _begin(self) -> None:

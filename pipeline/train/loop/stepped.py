@@ -1,4 +1,4 @@
-"""A `Worker` whose loop is its caller's: `heturun.Pipeline` drives it one batch at a time.
+"""A `Worker` whose loop is its caller's: `heturun.Pipeline` or a Trainer drives it one batch at a time.
 
     FitLoop.run      initial sync ── begin segment ── train_segment ──── final sync ── on_sync_point ── ...
     here             load ────────── begin_pass ───── step, step, ... ── end_pass ──── validate, save ── ...
@@ -9,18 +9,18 @@ Each pass over a data set is one segment. Its length is known only when it begin
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from time import perf_counter
-from typing import Any
+from typing import Annotated, Any, NamedTuple
 
 import torch
 from typing_extensions import override
 
 from pipeline.checkpointing.resume import ResumeState
+from pipeline.core.agreement import Fold
 from pipeline.core.host_data import is_host_data
-from pipeline.errors import Fenced, UserError, attempt
+from pipeline.errors import Fenced, UserError
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.loading.epochs import START_OF_DATA, DataPosition, Segments, StepSchedule
@@ -29,7 +29,6 @@ from pipeline.loading.sampler import ENDLESS, TrainSampler
 from pipeline.models.boundary import from_host_data, to_host_data
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.outputs import OutputRecorder
-from pipeline.replan.snapshots import Snapshots
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.report.training_log import NullTrainingLog
@@ -42,15 +41,13 @@ from pipeline.train.evaluation.evaluator import Evaluated, describe_failure
 from pipeline.train.evaluation.last_stages import transfer
 from pipeline.train.evaluation.validation import run_validation
 from pipeline.train.loop.build_replicas import plan_segments
+from pipeline.train.loop.session import Session
 from pipeline.train.loop.worker import Worker
 from pipeline.train.plan import RunPlan, Split, Task, untrimmed_size
-from pipeline.train.saving.checkpoint_manager import CheckpointManager
-from pipeline.train.saving.stateful import States, ValuesOnly
 from pipeline.transport.protocol import Tensors, Transport
 
 HOST_CHANNEL = "N"  # carries a step's weights before its gradient norm, and its loss after it
 SHARED_ELEMENTS = 4096  # of the largest tensor in an attribute that all stages get after a step
-LOOP_STATE = "loop"  # the key of the caller's own values in a checkpoint
 
 
 class OpenSegments(Segments):
@@ -133,28 +130,20 @@ class WholeBatches:
         return [(sampler.epoch(index), sample) for sample in sampler.indices(index)]
 
 
+class _PassEnd(NamedTuple):
+    """The steps that ranks have made in a pass, and whether their loops have run to its end."""
+
+    ranks: Annotated[int, Fold.SUM]
+    steps: Annotated[int, Fold.SUM]
+    finished: Annotated[bool, Fold.ALL]
+
+
 class _CallersLog(NullTrainingLog):
     """The log of a loop that does its own logging; its checkpoints have empty curves."""
 
     @override
     def gather_state(self) -> Any:
         return {"epoch_sums": {}, "curve": [], "validations": []}
-
-
-class _LoopState(ValuesOnly):
-    """The caller's own values, for saving; it reads them from the checkpoint itself."""
-
-    name = LOOP_STATE
-    shared = True
-
-    def __init__(self, values: Mapping[str, Any]) -> None:
-        self._values = dict(values)
-
-    def values(self) -> dict[str, Any]:
-        return self._values
-
-    def load(self, tensors: Mapping[str, torch.Tensor], values: Mapping[str, Any]) -> None:
-        return None
 
 
 class SteppedWorker(Worker):
@@ -168,7 +157,6 @@ class SteppedWorker(Worker):
     """
 
     segments: OpenSegments
-    snapshots: Snapshots | None = None  # under --replan
 
     def __init__(
         self, plan: RunPlan, task: Task, collectives: Collectives, transport: Transport, slowdowns: Slowdowns
@@ -179,6 +167,7 @@ class SteppedWorker(Worker):
         plan = replace(plan, global_batch=None)  # the caller's steps show it
         self.least_samples = task.least_samples  # while the model is still whole
         super().__init__(plan, task, collectives, transport, slowdowns)
+        self.session = Session(self)
         self.steps = 0
         self.position = START_OF_DATA
         self._steps_before_pass = 0
@@ -271,10 +260,10 @@ class SteppedWorker(Worker):
                 self.end_batch()
             self.transport.flush()
             self.replicas.final_sync()
-            local = {"steps": float(self.steps - self._steps_before_pass), "left": float(not finished), "ranks": 1.0}
-            total = self.collectives.sum_over_all(local)
-            finished = not total["left"]
-            mean_steps = math.ceil(total["steps"] / total["ranks"])
+            local = _PassEnd(ranks=1, steps=self.steps - self._steps_before_pass, finished=finished)
+            total = self.collectives.agree(local, if_cut_off=local)
+            finished = total.finished
+            mean_steps = math.ceil(total.steps / total.ranks)
             pass_steps = planned.steps if finished else mean_steps
             self.steps = self._steps_before_pass + pass_steps
         self.replicas.next_segment()
@@ -468,35 +457,3 @@ class SteppedWorker(Worker):
         microbatches = kept_microbatches(self.plan.decisions, resume.settings, workers=max(self.world.placement.depths))
         self.plan = self.plan.continuing(resume, microbatches=microbatches)
         self.max_microbatches = batches_per_step * self.plan.batch.max_microbatches
-
-    def save(self, directory: Path, values: Mapping[str, Any], *, fingerprint: list[Any] | None) -> None:
-        """Add a checkpoint to the run in `directory`, with the caller's JSON `values` and its data's `fingerprint`.
-
-        Raises:
-            UserError: on all ranks, if it cannot be written.
-        """
-        plan = replace(self.plan.saving_to(str(directory)), fingerprint=fingerprint)
-        checkpoints = self._checkpoints_with(plan, values)
-        if self.snapshots is not None and not self.snapshots.is_shared:
-            checkpoints.save_collected(self.steps, directory)
-        else:
-            with checkpoints.open():
-                self.collectives.barrier()
-                checkpoints.save(self.steps, stopping=True)  # not in the background: the script may end or load it next
-        self.raise_on_all(attempt(checkpoints.raise_if_failed))
-
-    def snapshot(self, values: Mapping[str, Any], *, background: bool) -> None:
-        """Take a snapshot, with the caller's JSON `values`."""
-        self._checkpoints_with(self.plan, values).snapshot(self.steps, background=background)
-
-    def _checkpoints_with(self, plan: RunPlan, values: Mapping[str, Any]) -> CheckpointManager:
-        checkpoints = self.make_checkpoints(plan, States([*self.states.members, _LoopState(values)]))
-        checkpoints.use_snapshots(self.snapshots)
-        return checkpoints
-
-    def raise_on_all(self, outcome: object) -> None:
-        """Raise `UserError` on all ranks if that is the `outcome` on any."""
-        local_problem = str(outcome) if isinstance(outcome, UserError) else None
-        problem = self.collectives.first_problem(local_problem)
-        if problem is not None:
-            raise UserError(problem)

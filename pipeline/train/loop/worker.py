@@ -1,6 +1,6 @@
 """One rank's stage, replicas, executor, log and checkpoints: their construction, validation and status.
 
-Two loops drive a `Worker`: ours (`trainer.py`) and the user's (`stepped.py`).
+Two loops drive a `Worker`: ours (`fit_loop.py`) and the user's (`stepped.py`).
 """
 
 from __future__ import annotations
@@ -54,7 +54,6 @@ from pipeline.train.checks.sections import check_sections
 from pipeline.train.evaluation.evaluator import Evaluator
 from pipeline.train.evaluation.validation import run_interruptible_validation, run_validation, validation_hooks
 from pipeline.train.loop.build_replicas import make_sync_components, plan_segments
-from pipeline.train.loop.interrupts import Interrupts
 from pipeline.train.lr.scheduler import LRScheduler
 from pipeline.train.lr.user_scheduler import UserLRScheduler
 from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Split, Task, is_stream
@@ -135,6 +134,10 @@ class Worker(ABC):
     def make_log(self) -> TrainingLog | NullTrainingLog:
         """Return the log of the rank that computes the loss."""
 
+    def gives_up_validation(self) -> bool:
+        """Return whether an interruptible validation ends now; called by all stages of a pipeline."""
+        return False
+
     def own_states(self) -> list[Stateful]:
         """Return what the loop adds to the state of checkpoints and replicas."""
         return []
@@ -177,7 +180,7 @@ class Worker(ABC):
             targets = self._feed(data.targets, sampler, 0, None, 0)
         hooks = validation_hooks(inputs, targets, device=world.device)
         if interruptible:
-            give_up = self.interrupts.pipeline_is_signalled
+            give_up = self.gives_up_validation
             return run_interruptible_validation(
                 self.executor, self.transport, self.plan.spec, hooks, batches=sampler.count, give_up=give_up
             )
@@ -285,7 +288,6 @@ class Worker(ABC):
             uneven=task.criterion.uneven,
         )
         self.replicas = components.replicas
-        self.interrupts = Interrupts(plan, collectives, components.replicas)
         self._health = components.health
         self.lr_scheduler = self._make_lr_scheduler()
         self.cuda_timer = self._make_cuda_timer()

@@ -1,0 +1,259 @@
+"""What the ranks do together between two steps, under `fit`, `heturun.Pipeline` and a Trainer alike.
+
+    the loop's own part ─┐                            ┌─► nobody was signalled: train on
+    a signal ────────────┼─► vote ──► snapshot, save ─┼─► some pipelines of an elastic job were: they leave
+    the clocks ──────────┘                            └─► else all stop
+
+`fit` votes at its sync points, which `interrupts.py` brings forward. A loop of the caller's votes at every call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from math import inf
+from pathlib import Path
+from time import monotonic
+from typing import Annotated, Any, NamedTuple
+
+import torch
+
+from pipeline.cluster.signals import current_watch
+from pipeline.core.agreement import Fold
+from pipeline.core.log import STDOUT, get_logger
+from pipeline.core.options.value_parsers import duration_s
+from pipeline.errors import Preempted, UserError, attempt
+from pipeline.replan.snapshots import Snapshots
+from pipeline.replicas.elastic import ElasticReplicas
+from pipeline.train.loop.worker import Worker
+from pipeline.train.plan import RunPlan
+from pipeline.train.saving.checkpoint_manager import CheckpointManager
+from pipeline.train.saving.stateful import States, ValuesOnly
+
+logger = get_logger(__name__)
+
+LOOP_STATE = "loop"  # the key of the caller's own values in a checkpoint
+
+
+class Vote(NamedTuple):
+    """One rank's vote, or the fold of all. The loop gives the fields before `signal`, and the session adds the rest.
+
+    Attributes:
+        calls: the ranks that are about to make each call of a caller's loop, such as "save".
+        exports: the paths to which ranks are about to export.
+        rebuild: whether the model has other trained parameters than the stage.
+        wishes: what a Trainer's callbacks have asked for, such as "should_log".
+        unvalidated: whether a validation was given up because of a signal.
+        signal: the one that a rank has received.
+        leaving: the pipelines that were signalled.
+        whole_job: whether the signal is for all pipelines.
+    """
+
+    calls: Annotated[Mapping[str, int], Fold.SUM] = {}
+    exports: Annotated[frozenset[str], Fold.UNION] = frozenset()
+    rebuild: Annotated[bool, Fold.ANY] = False
+    wishes: Annotated[frozenset[str], Fold.UNION] = frozenset()
+    unvalidated: Annotated[bool, Fold.ANY] = False
+    signal: Annotated[int | None, Fold.MIN] = None
+    leaving: Annotated[frozenset[int], Fold.UNION] = frozenset()
+    whole_job: Annotated[bool, Fold.ANY] = False
+    checkpoint_due: Annotated[bool, Fold.ANY] = False
+    snapshot_due: Annotated[bool, Fold.ANY] = False
+
+    def stops_job(self, *, live: int, min_replicas: int) -> bool:
+        """Return whether all of the `live` pipelines stop.
+
+        >>> vote = Vote(signal=15, leaving=frozenset({2}))
+        >>> vote.stops_job(live=3, min_replicas=2), vote.stops_job(live=3, min_replicas=3)
+        (False, True)
+        """
+        too_few_stay = live - len(self.leaving) < min_replicas
+        return self.signal is not None and (self.whole_job or too_few_stay)
+
+
+class SaveClock:
+    """Counts the time to the next checkpoint or snapshot. Until it is started with an interval, none is ever due."""
+
+    def __init__(self, now: Callable[[], float] = monotonic) -> None:
+        self._now = now
+        self._interval_s = inf
+        self._rings_at = inf
+        self._is_due = False
+
+    def start(self, interval_s: float | None) -> None:
+        self._interval_s = interval_s or inf
+        self.restart()
+
+    def restart(self) -> None:
+        """Count from now, after a save."""
+        self._is_due = False
+        self._rings_at = self._now() + self._interval_s
+
+    def pause(self) -> None:
+        """Stay silent until `restart`, during a save."""
+        self._rings_at = inf
+
+    @property
+    def is_ringing(self) -> bool:
+        """Whether the time has come, and no vote has taken that up yet; safe to read from any thread."""
+        return self._now() >= self._rings_at
+
+    def vote(self) -> bool:
+        """Return whether a save is due. It stays due until `restart`, since not every vote is followed by one."""
+        if self.is_ringing:
+            self.restart()
+            self._is_due = True
+        return self._is_due
+
+
+class _LoopState(ValuesOnly):
+    """The caller's own values, for saving; it reads them from the checkpoint itself."""
+
+    name = LOOP_STATE
+    shared = True
+
+    def __init__(self, values: Mapping[str, Any]) -> None:
+        self._values = dict(values)
+
+    def values(self) -> dict[str, Any]:
+        return self._values
+
+    def load(self, tensors: Mapping[str, torch.Tensor], values: Mapping[str, Any]) -> None:
+        return None
+
+
+class Session:
+    """One worker's votes, signals, clocks and saving. Unless noted, all live ranks call each method."""
+
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
+        self._world = worker.world
+        self._collectives = worker.collectives
+        self._snapshots: Snapshots | None = None
+        self._checkpoint_clock = SaveClock()
+        self._snapshot_clock = SaveClock()
+
+    # --- clocks; they need no other rank
+
+    def start_clocks(self, snapshots: Snapshots | None) -> None:
+        """Count the time to the first timed checkpoint from now, and under --replan to the first of the `snapshots`."""
+        settings = self._worker.settings
+        if settings.checkpoint is not None:
+            self._checkpoint_clock.start(settings.checkpoint_interval_s)
+        self._snapshots = snapshots
+        if snapshots is not None:
+            self._snapshot_clock.start(duration_s(snapshots.interval))
+
+    def is_time_to_vote(self) -> bool:
+        """Return whether a clock asks for a save; safe to call from any thread."""
+        is_ringing = self._checkpoint_clock.is_ringing or self._snapshot_clock.is_ringing
+        return is_ringing and self._keeps_time()
+
+    def _keeps_time(self) -> bool:
+        """Return whether this is the first live rank, whose clocks alone count."""
+        return self._world.stage == 0 and self._collectives.is_logging_rank()
+
+    # --- votes and signals
+
+    def vote(self, of_loop: Vote) -> Vote:
+        """Add this rank's signal and clocks to its loop's vote, and return the fold of all ranks' votes.
+
+        A rank that is cut off from an elastic job gets `of_loop` back, since the other stages of its pipeline may not
+        know of the rest.
+        """
+        local_vote = self._with_signal(of_loop)
+        if self._keeps_time():
+            local_vote = local_vote._replace(
+                checkpoint_due=self._checkpoint_clock.vote(), snapshot_due=self._snapshot_clock.vote()
+            )
+        return self._collectives.agree(local_vote, if_cut_off=of_loop)
+
+    def _with_signal(self, vote: Vote) -> Vote:
+        watch = current_watch()
+        if not watch.number:
+            return vote
+        team = self._worker.settings.team  # which trains, and leaves, together
+        first = self._world.pipeline - self._world.pipeline % team
+        can_leave = self._collectives.is_elastic and not self._world.identity.threads
+        return vote._replace(
+            signal=int(watch.number),
+            leaving=frozenset(range(first, first + team)),
+            whole_job=watch.whole_job or not can_leave,
+        )
+
+    def stop_if_signalled(self, vote: Vote, *, live: int, progress: str) -> None:
+        """Carry out the vote of `live` pipelines, once the state is saved.
+
+        Args:
+            progress: for the message, such as "40 updates".
+
+        Raises:
+            Preempted: this pipeline stops.
+        """
+        if vote.signal is None:
+            return
+        world = self._world
+        whole_job = vote.stops_job(live=live, min_replicas=self._worker.settings.min_replicas or 1)
+        if not whole_job and world.pipeline not in vote.leaving:
+            return
+
+        watch = current_watch()
+        signal = watch.number or vote.signal
+        if world.stage == 0 and (not whole_job or self._collectives.is_logging_rank()):
+            who = watch.announcement(signal, None if whole_job else world.pipeline)
+            logger.warning(f"{who} after {progress}", extra=STDOUT)
+        if not whole_job:
+            replicas = self._worker.replicas
+            assert isinstance(replicas, ElasticReplicas)
+            replicas.leave()
+        raise Preempted(signal, whole_job=whole_job)
+
+    # --- saving, after `batches` batches
+
+    def snapshot(
+        self, batches: int, *, background: bool, unvalidated: bool = False, values: Mapping[str, Any] | None = None
+    ) -> None:
+        """Take a snapshot under --replan, with the JSON `values` of a caller's loop; otherwise do nothing."""
+        if self._snapshots is None:
+            return
+        checkpoints = self._worker.checkpoints
+        if values is not None:
+            checkpoints = self._checkpoints_with(self._worker.plan, values)
+        checkpoints.snapshot(batches, background=background, unvalidated=unvalidated)
+        self._snapshot_clock.restart()
+
+    def save(self, batches: int, *, stopping: bool, unvalidated: bool) -> None:
+        """Add a checkpoint to --checkpoint; see `CheckpointManager.save`."""
+        self._checkpoint_clock.pause()
+        self._worker.checkpoints.save(batches, stopping=stopping, unvalidated=unvalidated)
+        self._checkpoint_clock.restart()
+
+    def save_to(
+        self, directory: Path, batches: int, values: Mapping[str, Any], *, fingerprint: list[Any] | None
+    ) -> None:
+        """Add a checkpoint to the run in `directory`, with the caller's JSON `values` and its data's `fingerprint`.
+
+        Raises:
+            UserError: on all ranks, if it cannot be written.
+        """
+        plan = replace(self._worker.plan.saving_to(str(directory)), fingerprint=fingerprint)
+        checkpoints = self._checkpoints_with(plan, values)
+        if self._snapshots is not None and not self._snapshots.is_shared:
+            checkpoints.save_collected(batches, directory)
+        else:
+            with checkpoints.open():
+                self._collectives.barrier()
+                checkpoints.save(batches, stopping=True)  # not in the background: the script may end or load it next
+        self.raise_on_all(attempt(checkpoints.raise_if_failed))
+
+    def _checkpoints_with(self, plan: RunPlan, values: Mapping[str, Any]) -> CheckpointManager:
+        checkpoints = self._worker.make_checkpoints(plan, States([*self._worker.states.members, _LoopState(values)]))
+        checkpoints.use_snapshots(self._snapshots)
+        return checkpoints
+
+    def raise_on_all(self, outcome: object) -> None:
+        """Raise `UserError` on all ranks if that is the `outcome` on any."""
+        local_problem = str(outcome) if isinstance(outcome, UserError) else None
+        problem = self._collectives.first_problem(local_problem)
+        if problem is not None:
+            raise UserError(problem)
