@@ -39,7 +39,7 @@ from pipeline.stage.blocks import BlockModule, StageOptions, compiler, deferred_
 from pipeline.stage.chunk import Chunk, InFlight
 from pipeline.stage.optim.base import OptimizerFactory, ParamGroups
 from pipeline.stage.optim.bound import BoundOptimizer, OptimizerBinder
-from pipeline.stage.optim.float32_step import step_in_float32, steps_in_float32
+from pipeline.stage.optim.float32_step import ParameterUpdate, step_in_float32, steps_in_float32
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import reset, state_keys
 from pipeline.stage.optim.unwrapped_step import build_optimizer
@@ -482,11 +482,15 @@ class Stage:
         for slot in slots:
             leaves[slot].grad = None if slot in self._widened else gradients[slot]
         self.optimizer.step()
+        widened = []
         for slot in slots:
             leaves[slot].grad = None
-            if slot in self._widened and (gradient := gradients[slot]) is not None:
-                group, name = self.optimizer.param_groups[self._widened[slot]], self.weights.slots[slot].name
-                step_in_float32(self.optimizer, group, name, leaves[slot], gradient, seed)
+            gradient = gradients[slot]
+            if slot in self._widened and gradient is not None:
+                group = self.optimizer.param_groups[self._widened[slot]]
+                widened.append(ParameterUpdate(group, self.weights.slots[slot].name, leaves[slot], gradient))
+        if widened:
+            step_in_float32(self.optimizer, widened, seed)
 
     def _check_still_frozen(self) -> None:
         """Reject a gradient for a parameter that was frozen at the start, and so is neither optimised nor synced."""

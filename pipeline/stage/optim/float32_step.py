@@ -2,13 +2,15 @@
 
     weight, gradient, state  --copy-->  float32  --optimizer.step()-->  --stochastic rounding-->  weight, state
 
-The state is rounded in the same way, since bfloat16 would also drop the decay of Adam's second moment. Only one slice
-of one parameter is in float32 at a time.
+The state is rounded in the same way, since bfloat16 would also drop the decay of Adam's second moment. Parameters are cut
+into slices, and one bucket of slices is in float32 at a time. A bucket takes the same few operator calls however many
+slices it has, and the results do not depend on which slices share one.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -19,10 +21,35 @@ from pipeline.stage.optim.gradient_stash import GradientStash
 from pipeline.stage.optim.lamb import Lamb
 from pipeline.stage.optim.lars import Lars
 from pipeline.stage.optim.muon import MATRIX_MOMENTA, MuonWithAdamW
-from pipeline.stage.optim.rounding import DROPPED_BITS, round_into, rounding_seed
+from pipeline.stage.optim.rounding import DROPPED_BITS, Float32Copies, round_into, rounding_seed
 from pipeline.stage.optim.state import STEP, built_in_state, state_keys
 
-CPU_SLICE, GPU_SLICE = 1 << 18, 1 << 22  # elements: within a CPU's cache, and few kernel launches on a GPU
+CPU_SLICE = 1 << 18  # elements; a bucket stays within the cache
+GPU_SLICE = 1 << 22
+SLICES_PER_BUCKET = 4  # of full size; on a GPU that is 256 MiB for AdamW
+
+
+class ParameterUpdate(NamedTuple):
+    """A parameter that is to be stepped, and its group in the optimiser."""
+
+    group: dict[str, Any]
+    name: str
+    weight: Tensor
+    gradient: Tensor
+
+
+class _Slice(NamedTuple):
+    """A parameter's elements from `start` on.
+
+    Attributes:
+        tensors: of the "weight", the "gradient" and each entry of the state but the step count.
+        is_last: whether it ends the parameter.
+    """
+
+    update: ParameterUpdate
+    tensors: dict[str, Tensor]
+    start: int = 0
+    is_last: bool = True
 
 
 def steps_in_float32(optimizer: Optimizer, weight: Tensor) -> bool:
@@ -34,47 +61,146 @@ def steps_in_float32(optimizer: Optimizer, weight: Tensor) -> bool:
 
 
 @torch.no_grad()
-def step_in_float32(
-    optimizer: Optimizer, group: dict[str, Any], name: str, weight: Tensor, gradient: Tensor, seed: int
-) -> None:
-    """Update one parameter of `group`; `seed` must differ from step to step."""
+def step_in_float32(optimizer: Optimizer, updates: Iterable[ParameterUpdate], seed: int) -> None:
+    """Update these parameters; `seed` must differ from step to step."""
+    slices = (part for update in updates for part in _slices(optimizer, update))
+    for bucket in _buckets(slices):
+        _step_bucket(optimizer, bucket, seed)
+
+
+def _slice_size(weight: Tensor) -> int:
+    return CPU_SLICE if weight.is_cpu else GPU_SLICE
+
+
+def _slices(optimizer: Optimizer, update: ParameterUpdate) -> Iterator[_Slice]:
+    """Cut a parameter into flat slices, unless the optimiser needs its norm or its shape."""
+    weight = update.weight
     state = optimizer.state[weight]
     if not state:  # Muon's, whose keys depend on the parameter, is made by its own step
-        keys = sorted(state_keys(optimizer) or ())
-        state.update({key: built_in_state(optimizer, key, weight, group) for key in keys})
-    tensors = {"weight": weight, "gradient": gradient, **{key: each for key, each in state.items() if key != STEP}}
-    count, size = weight.numel(), CPU_SLICE if weight.is_cpu else GPU_SLICE
+        for key in sorted(state_keys(optimizer) or ()):
+            state[key] = built_in_state(optimizer, key, weight, update.group)
+    tensors = {"weight": weight, "gradient": update.gradient, **state}
+    tensors.pop(STEP, None)
+
     is_muon = isinstance(optimizer, MuonWithAdamW) and MATRIX_MOMENTA[0] in state
-    whole = is_muon or isinstance(optimizer, Lars | Lamb) or not all(each.is_contiguous() for each in tensors.values())
-    step = {key: value for key, value in state.items() if key == STEP}
-    for start in [0] if whole else range(0, count, size):
-        parts = tensors if whole else {key: _slice(each, start, size, count) for key, each in tensors.items()}
-        wide = {key: _widened(each) for key, each in parts.items()}
-        counted = {key: value.clone() for key, value in step.items()}  # each slice counts this step
-        _step(optimizer, group, name, wide | counted)
-        for key in (key for key in parts if key != "gradient" and wide[key] is not parts[key]):
-            round_into(parts[key], wide[key], rounding_seed(f"{name}.{key}", seed), start=start)
-        state.update(counted)
+    is_contiguous = all(tensor.is_contiguous() for tensor in tensors.values())
+    if is_muon or isinstance(optimizer, Lars | Lamb) or not is_contiguous:
+        yield _Slice(update, tensors)
+        return
+
+    count = weight.numel()
+    size = _slice_size(weight)
+    for start in range(0, count, size):
+        parts = {key: _part_of(tensor, start, size, count) for key, tensor in tensors.items()}
+        yield _Slice(update, parts, start, is_last=start + size >= count)
 
 
-def _slice(tensor: Tensor, start: int, size: int, count: int) -> Tensor:
-    """Return what belongs to `size` weights from `start` on, of one value per weight or one per block."""
+def _part_of(tensor: Tensor, start: int, size: int, count: int) -> Tensor:
+    """Return what belongs to `size` of `count` weights from `start` on, of one value per weight or one per block."""
+    flat = tensor.flatten()
+    if count <= size:
+        return flat
     per_value = 1 if tensor.numel() == count else BLOCK
-    return tensor.view(-1)[start // per_value : (start + size) // per_value]
+    return flat[start // per_value : (start + size) // per_value]
+
+
+def _buckets(slices: Iterable[_Slice]) -> Iterator[list[_Slice]]:
+    """Group consecutive slices whose weights have one dtype."""
+    bucket: list[_Slice] = []
+    elements = 0
+    weight_at: dict[int, Tensor] = {}  # by address
+    for part in slices:
+        weight = part.update.weight
+        size = part.tensors["weight"].numel()
+        is_full = elements + size > SLICES_PER_BUCKET * _slice_size(weight)
+        # Two parameters may share their memory, as peft's tied adapters do. The second must see the first's update.
+        is_alias = weight_at.get(weight.data_ptr(), weight) is not weight
+        if bucket and (is_full or is_alias or weight.dtype != bucket[0].update.weight.dtype):
+            yield bucket
+            bucket = []
+            elements = 0
+            weight_at = {}
+        bucket.append(part)
+        elements += size
+        weight_at[weight.data_ptr()] = weight
+    if bucket:
+        yield bucket
+
+
+def _step_bucket(optimizer: Optimizer, bucket: Sequence[_Slice], seed: int) -> None:
+    def seed_of(index: int, key: str) -> int:
+        return rounding_seed(f"{bucket[index].update.name}.{key}", seed) + bucket[index].start
+
+    # A tensor is known by the index of its slice and its key. Those with the weights' 16-bit dtype share one buffer.
+    dtype = bucket[0].update.weight.dtype
+    wide: list[dict[str, Tensor]] = [{} for _ in bucket]
+    in_buffer: list[tuple[int, str]] = []
+    copied_alone: list[tuple[int, str]] = []
+    for index, part in enumerate(bucket):
+        for key, tensor in part.tensors.items():
+            if tensor.dtype == dtype and dtype in DROPPED_BITS:
+                in_buffer.append((index, key))
+                continue
+            wide[index][key] = _widened(tensor)
+            if wide[index][key] is not tensor and key != "gradient":
+                copied_alone.append((index, key))
+    buffer = None
+    if in_buffer:
+        in_buffer.sort(key=lambda place: place[1] == "gradient")  # last, since they are not rounded back
+        buffer = Float32Copies([bucket[index].tensors[key] for index, key in in_buffer])
+        for (index, key), copy in zip(in_buffer, buffer.copies, strict=True):
+            wide[index][key] = copy
+
+    for index, step_count in _step_counts(optimizer, bucket).items():
+        wide[index][STEP] = step_count
+    _step(optimizer, bucket, wide)
+
+    if buffer is not None:
+        buffer.round_back([seed_of(index, key) for index, key in in_buffer if key != "gradient"])
+    for index, key in copied_alone:
+        round_into(bucket[index].tensors[key], wide[index][key], seed_of(index, key))
 
 
 def _widened(tensor: Tensor) -> Tensor:
     """Return a float32 copy of 16-bit floats. Fused kernels need one memory format for all, so it is contiguous."""
-    return (tensor.float() if tensor.dtype in DROPPED_BITS else tensor).contiguous()
+    if tensor.dtype in DROPPED_BITS:
+        tensor = tensor.float()
+    return tensor.contiguous()
 
 
-def _step(optimizer: Optimizer, group: dict[str, Any], name: str, state: dict[str, Tensor]) -> None:
-    """Step the optimiser on the "weight" and "gradient" in `state` alone."""
-    groups, weight = optimizer.param_groups, nn.Parameter(state.pop("weight"))
-    weight.grad = state.pop("gradient")
-    optimizer.param_groups, optimizer.state[weight] = [{**group, "params": [weight], "param_names": [name]}], state
+def _step_counts(optimizer: Optimizer, bucket: Sequence[_Slice]) -> dict[int, Tensor]:
+    """Return the step counts by slice. Each slice counts the step, so all but a parameter's last get a copy."""
+    counts = {}
+    for index, part in enumerate(bucket):
+        state = optimizer.state[part.update.weight]
+        if STEP in state:
+            counts[index] = state[STEP]
+    earlier = [index for index in counts if not bucket[index].is_last]
+    if earlier:
+        copies = torch._foreach_add([counts[index] for index in earlier], 0)
+        counts.update(zip(earlier, copies, strict=True))
+    return counts
+
+
+def _step(optimizer: Optimizer, bucket: Sequence[_Slice], wide: Sequence[dict[str, Tensor]]) -> None:
+    """Step the optimiser on the `wide` tensors of these slices alone."""
+    groups: dict[int, dict[str, Any]] = {}  # by the id of the optimiser's own
+    states = {}
+    for part, tensors in zip(bucket, wide, strict=True):
+        state = dict(tensors)
+        weight = nn.Parameter(state.pop("weight"))
+        weight.grad = state.pop("gradient")
+        states[weight] = state
+        group = groups.setdefault(id(part.update.group), {**part.update.group, "params": [], "param_names": []})
+        group["params"].append(weight)
+        group["param_names"].append(part.update.name)
+
+    real_groups = optimizer.param_groups
+    optimizer.param_groups = list(groups.values())
+    optimizer.state.update(states.items())
     try:
         optimizer.step()
     finally:
-        optimizer.param_groups = groups
-        del optimizer.state[weight]
+        optimizer.param_groups = real_groups
+        for weight in states:
+            del optimizer.state[weight]

@@ -23,7 +23,7 @@ from pipeline.models.memory_tracker import LiveBytes, stored_bytes
 from pipeline.models.tensor_access import without_hooks
 from pipeline.stage.optim.base import OptimizerFactory
 from pipeline.stage.optim.copies import copy_optimizer
-from pipeline.stage.optim.float32_step import step_in_float32, steps_in_float32
+from pipeline.stage.optim.float32_step import ParameterUpdate, step_in_float32, steps_in_float32
 from pipeline.stage.optim.unwrapped_step import build_optimizer
 
 logger = get_logger(__name__)
@@ -55,10 +55,11 @@ def built_in(factory: OptimizerFactory) -> Build:
 
 
 def _first_sliced_step(optimizer: Optimizer, named: Named) -> None:
-    """Make the state. Later steps do nothing, since the memory of a slice does not grow with the weights."""
+    """Make the state. Later steps do nothing, since the memory of a bucket does not grow with the weights."""
     del vars(optimizer)["step"]
     for name, parameter in named:
-        step_in_float32(optimizer, optimizer.param_groups[0], name, parameter, torch.ones_like(parameter), 0)
+        update = ParameterUpdate(optimizer.param_groups[0], name, parameter, torch.ones_like(parameter))
+        step_in_float32(optimizer, [update], 0)
     vars(optimizer)["step"] = lambda: None
 
 

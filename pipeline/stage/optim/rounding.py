@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 import zlib
+from collections.abc import Sequence
 from functools import cache
 
 import torch
@@ -20,6 +21,7 @@ from pipeline.core.stateless_rng import draw
 
 DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}  # of float32's mantissa
 PERIOD = 262_139  # of the noise; a prime, so that no two rows of a matrix get the same
+ALIGNMENT = 16  # elements; kernels may add up in another order if a tensor starts elsewhere
 
 
 def rounding_seed(name: str, *numbers: int) -> int:
@@ -36,18 +38,65 @@ def round_into(target: Tensor, value: Tensor, seed: int, *, start: int = 0) -> N
     Args:
         start: the index of the first element, if both are slices of a flattened tensor.
     """
-    dropped = DROPPED_BITS.get(target.dtype)
-    if dropped is None or value.dtype == target.dtype:
+    if target.dtype not in DROPPED_BITS or value.dtype == target.dtype:
         target.copy_(value)
         return
-    # The noise would carry out of a NaN that has all its bits set, as CUDA's has; this makes a copy with a plain one.
-    copy = value.to(target.device, torch.float32).nan_to_num(math.nan, math.inf, -math.inf).contiguous()
-    bits, offset = copy.view(-1).view(torch.int32), (seed + start) % PERIOD
-    noise, whole = _noise(dropped, target.device)[offset : offset + PERIOD], len(bits) // PERIOD * PERIOD
-    bits[:whole].view(-1, PERIOD).add_(noise)
-    bits[whole:].add_(noise[: len(bits) - whole])
-    bits.bitwise_and_(-1 << dropped)
+    copy = value.to(target.device, torch.float32, copy=True, memory_format=torch.contiguous_format)
+    _round_runs(copy.view(-1), target.dtype, [copy.numel()], [seed + start])
     target.copy_(copy)
+
+
+class Float32Copies:
+    """Copies of 16-bit tensors of one dtype in one buffer, so that a few operator calls convert them all.
+
+    Attributes:
+        copies: contiguous, and in the order of the tensors.
+    """
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        self._tensors = list(tensors)
+        self._lengths = []  # with the padding
+        sizes = []
+        for tensor in tensors:
+            size = tensor.numel()
+            padding = -size % ALIGNMENT
+            self._lengths.append(size + padding)
+            sizes += [size, padding]
+        self._buffer = torch.empty(sum(sizes), dtype=torch.float32, device=tensors[0].device)
+        self.copies = list(self._buffer.split_with_sizes(sizes)[::2])
+        for index, tensor in enumerate(tensors):
+            if tensor.dim() != 1:
+                self.copies[index] = self.copies[index].view(tensor.shape)
+        torch._foreach_copy_(self.copies, self._tensors)
+
+    def round_back(self, seeds: Sequence[int]) -> None:
+        """Round as many copies as there are seeds into their tensors, as `round_into` would with `seed + start`."""
+        count = len(seeds)
+        lengths = self._lengths[:count]
+        _round_runs(self._buffer[: sum(lengths)], self._tensors[0].dtype, lengths, seeds)
+        torch._foreach_copy_(self._tensors[:count], self.copies[:count])
+
+
+def _round_runs(values: Tensor, dtype: torch.dtype, lengths: Sequence[int], seeds: Sequence[int]) -> None:
+    """Round a flat float32 tensor in place to the precision of `dtype`; each run of its elements has its own seed."""
+    if not values.numel():
+        return
+    dropped = DROPPED_BITS[dtype]
+    table = _noise(dropped, values.device)
+    noises = []
+    for length, seed in zip(lengths, seeds, strict=True):
+        offset = seed % PERIOD
+        periods, rest = divmod(length, PERIOD)
+        if periods:
+            noises += [table[offset : offset + PERIOD]] * periods
+        if rest:
+            noises.append(table[offset : offset + rest])
+
+    # The noise would carry out of a NaN that has all its bits set, as CUDA's has, so make it a plain one.
+    values.nan_to_num_(math.nan, math.inf, -math.inf)
+    bits = values.view(torch.int32)
+    torch._foreach_add_(bits.split_with_sizes([noise.numel() for noise in noises]), noises)
+    bits.bitwise_and_(-1 << dropped)
 
 
 @cache

@@ -111,7 +111,8 @@ def test_the_second_moment_decays_in_bfloat16():
     optimizer = torch.optim.AdamW([weight])
     for step in range(101):
         gradient = torch.full_like(weight, float(step == 0))
-        float32_step.step_in_float32(optimizer, optimizer.param_groups[0], "w", weight, gradient, step)
+        update = float32_step.ParameterUpdate(optimizer.param_groups[0], "w", weight, gradient)
+        float32_step.step_in_float32(optimizer, [update], step)
     assert optimizer.state[weight]["exp_avg_sq"].float().mean() == pytest.approx(1e-3 * 0.999**100, rel=0.01)
 
 
