@@ -108,10 +108,10 @@ ONE_OPTIMIZER = Patch(
     "Trainer.create_optimizer",
     "The job needs the optimiser before the loop creates it, and an override may build a new one at every call.",
 )
-FOUR_BIT_SIZE = Patch(
+MODEL_SIZE = Patch(
     "transformers",
     "PreTrainedModel.num_parameters",
-    "It would count the 4-bit weights of other stages by half.",
+    "Trainer counts at every batch, which is slow, and would count the 4-bit weights of other stages by half.",
 )
 GRADIENT_EVENTS = Patch(
     "transformers",

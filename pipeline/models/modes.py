@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from torch import nn
@@ -19,6 +19,15 @@ def all_modules(model: nn.Module) -> list[nn.Module]:
                 seen.add(id(child))
                 found.append(child)  # type: ignore[arg-type]
     return found
+
+
+def are_in_training_mode(modules: Sequence[nn.Module]) -> bool:
+    """Return whether calling `train()` on these modules would change nothing."""
+    for module in modules:
+        if not module.training or "train" in vars(module):
+            return False
+    classes = {type(module) for module in modules}
+    return all(getattr(kind.train, "__module__", "") in _PLAIN_TRAIN for kind in classes)
 
 
 def enter_training_mode(model: nn.Module) -> None:
@@ -48,10 +57,14 @@ def _is_pretrained(module: nn.Module) -> bool:
 
 def saved_modes(model: nn.Module) -> Callable[[], None]:
     """Return a function that gives every module its present mode again."""
-    modes = [(part, part.training) for part in all_modules(model)]
+    return _saved_modes(all_modules(model))
+
+
+def _saved_modes(modules: Sequence[nn.Module]) -> Callable[[], None]:
+    modes = [part.training for part in modules]
 
     def restore() -> None:
-        for part, training in modes:
+        for part, training in zip(modules, modes, strict=True):
             if part.training != training:
                 part.training = training
 
@@ -61,11 +74,10 @@ def saved_modes(model: nn.Module) -> Callable[[], None]:
 @contextmanager
 def training_mode(model: nn.Module) -> Iterator[None]:
     """Run the body after `enter_training_mode`, and restore all modes afterwards."""
-    restore = saved_modes(model)
+    modules = all_modules(model)
+    restore = _saved_modes(modules)
     try:
-        if not all(
-            part.training and getattr(part.train, "__module__", "") in _PLAIN_TRAIN for part in all_modules(model)
-        ):
+        if not are_in_training_mode(modules):
             enter_training_mode(model)
         yield
     finally:

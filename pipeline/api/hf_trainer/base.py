@@ -45,7 +45,7 @@ class TrainerBase(transformers.Trainer):
         self._job: TrainerJob | None = None
         self._world = _join(args)
         self._attempt = current_attempt(os.environ)
-        self._four_bit_model_size: int | None = None  # its parameters without the embeddings
+        self._model_size: int | None = None  # its parameters without the embeddings
         with patches.NO_JIT_CHECKPOINT.applied(args, enable_jit_checkpoint=False):
             super().__init__(model, args, *more, **named)
 
@@ -72,9 +72,7 @@ class TrainerBase(transformers.Trainer):
             self.create_optimizer()
             loss = TrainerLoss(self, self._inherited)
             self._job = TrainerJob(self.model, _unwrapped(self.optimizer), loss, self._world, self.args)
-            self._four_bit_model_size = None
-            if getattr(self.model, "is_loaded_in_4bit", False) and hasattr(self.model, "num_parameters"):
-                self._four_bit_model_size = self.model.num_parameters(exclude_embeddings=True)
+            self._model_size = None
             self._follow_main()
         elif _unwrapped(self.optimizer) is not self._running.optimizer:
             raise UserError("the trainer's optimiser was replaced after its first step or evaluation; set it before")
@@ -89,7 +87,16 @@ class TrainerBase(transformers.Trainer):
             state.process_index = self._world.rank or self._world.size  # anything but 0
         self.accelerator.state.process_index = state.process_index
 
+    def _count_parameters(self) -> None:
+        """Note the size of a model of transformers while it is whole; once it is split, that cannot change."""
+        if self._running.is_split:
+            return
+        count: Any = getattr(self.model, "num_parameters", None)
+        if getattr(count, "__func__", None) is transformers.PreTrainedModel.num_parameters:
+            self._model_size = count(exclude_embeddings=True)
+
     def _start(self, batch: GlobalBatch) -> None:
+        self._count_parameters()
         self._running.start(batch, lambda inputs: self._get_num_items_in_batch([inputs], self.args.device))
 
     def _ensure_started(self, loader: Any = None) -> TrainerJob:
@@ -128,10 +135,10 @@ class TrainerBase(transformers.Trainer):
 
     @override
     def floating_point_ops(self, inputs: dict[str, Any]) -> int:
-        """Count the operations of the whole model. transformers would count other stages' 4-bit weights by half."""
-        if self._four_bit_model_size is None:
+        """Count the operations of the whole model, from the size that `_count_parameters` has noted."""
+        if self._model_size is None:
             return super().floating_point_ops(inputs)
-        with patches.FOUR_BIT_SIZE.applied(self.model, num_parameters=lambda **_: self._four_bit_model_size):
+        with patches.MODEL_SIZE.applied(self.model, num_parameters=lambda **_: self._model_size):
             return super().floating_point_ops(inputs)
 
     @override

@@ -33,6 +33,8 @@ from pipeline.models.tensor_subclasses import SKELETON, inner_tensors, is_wrappe
 
 # The stage's device while it runs a forward, which must find every weight there, as in `x.to(self.weight.device)`.
 FORWARD_DEVICE: ContextVar[torch.device | None] = ContextVar("forward_device", default=None)
+# What loops over all parameters ask at every step, and the meta tensor itself answers.
+_PLAIN_QUERIES = frozenset({"grad", "requires_grad", "shape", "dtype", "numel", "is_floating_point"})
 _MEMORY = frozenset({"data_ptr", "storage", "untyped_storage", "_typed_storage", "share_memory_", "pin_memory"})
 
 
@@ -50,6 +52,8 @@ class Released(Tensor):
         if name.startswith("_foreach_") and len(args[0]) > 1:
             return _one_by_one(function, args, kwargs)
         with torch._C.DisableTorchFunctionSubclass():
+            if name in _PLAIN_QUERIES and len(args) == 1:
+                return function(*args, **kwargs)
             return _call(function, name, args, kwargs)
 
     @override
