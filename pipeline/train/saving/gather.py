@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Annotated, NamedTuple, TypeVar
+from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -19,11 +19,11 @@ from torch import Tensor
 
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.world import World
-from pipeline.core.agreement import Fold
 from pipeline.core.extra_arguments import started_for
+from pipeline.core.startup import report_progress
 from pipeline.models.origins import dtype_name
 from pipeline.models.tensor_access import as_bytes
-from pipeline.replicas.collectives import Collectives, Done
+from pipeline.replicas.collectives import Collectives, Done, main_rank
 
 T = TypeVar("T")
 
@@ -72,6 +72,7 @@ def gather_weights(
         for receiver, sender in senders.items():
             if sender == world.stage:
                 dist.send(as_bytes(tensor), dist.get_global_rank(group, receiver), group=group)
+        report_progress()
         if world.stage != owner:
             yield name, tensor
 
@@ -90,24 +91,6 @@ def choose_senders(owner: int, receivers: Sequence[int], hosts: Sequence[str]) -
     return senders
 
 
-class _Candidates(NamedTuple):
-    lowest_on_chief: Annotated[int | None, Fold.MIN]
-    lowest: Annotated[int | None, Fold.MIN]
-
-
-def main_rank(collectives: Collectives, *, is_candidate: bool = True) -> int | None:
-    """Return the lowest live candidate on the chief's host, else the lowest, or None. All ranks call it."""
-    world = collectives.world
-    chief = started_for(os.environ).get("chief") or world.places[0].host
-    is_on_chief = world.places[world.rank].host == chief
-    rank = world.rank if is_candidate else None
-    proposal = _Candidates(lowest_on_chief=rank if is_on_chief else None, lowest=rank)
-    candidates = collectives.agree(proposal, if_cut_off=proposal)
-    if candidates.lowest_on_chief is not None:
-        return candidates.lowest_on_chief
-    return candidates.lowest
-
-
 def run_on_main_pipeline(collectives: Collectives, act: Callable[[int], T], *, is_candidate: bool = True) -> T | None:
     """Call `act` with the main rank's stage, on all stages of that rank's pipeline. All ranks call it.
 
@@ -117,13 +100,14 @@ def run_on_main_pipeline(collectives: Collectives, act: Callable[[int], T], *, i
         What `act` returns, on the main rank; None on the others.
     """
     world = collectives.world
+    chief = started_for(os.environ).get("chief") or world.places[0].host
     while True:
-        main = main_rank(collectives, is_candidate=is_candidate)
+        main = main_rank(collectives, chief, is_candidate=is_candidate)
         if main is None:
             return None
         result = None
         if world.places[main].pipeline == world.pipeline:
             result = act(world.places[main].stage)
         is_main = world.rank == main
-        if collectives.agree(Done(is_main)).is_done:
+        if collectives.agree(Done(is_main), patient=True).is_done:
             return result if is_main else None
