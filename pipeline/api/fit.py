@@ -147,7 +147,7 @@ def _join_and_fit(
 
         def task_of() -> Task:
             task = make_task(model, data, settings, world, collate=collate, **of_task)
-            train = with_sampler(task.train, loaded, settings, pipelines=world.num_pipelines)
+            train = with_sampler(task.training_data, loaded, settings, pipelines=world.num_pipelines)
             task = replace(task, chooses_schedule="pipeline" not in resolved.given)
             return replace(task, train=train, optimizer=user_optimizer, model_files=files.as_tensors)
 

@@ -13,13 +13,11 @@ from pipeline.cluster.world import World
 from pipeline.datasets.base import Split
 from pipeline.datasets.user_batches import BatchSource, Keys
 from pipeline.errors import UserError
-from pipeline.loading.batch_assignment import BatchAssignment
+from pipeline.loading.batch_assignment import SegmentBatches
 from pipeline.loading.loader import Batch, Key, MicrobatchFeed
 from pipeline.models.replay.batch import BatchFormat
 from pipeline.models.replay.rows import Rows, Samples
 from pipeline.train.loop.stepped import WholeBatches
-
-PLACEHOLDER_SAMPLES = 1 << 20
 
 
 @dataclass(frozen=True, eq=False)
@@ -36,7 +34,7 @@ class LoopData:
         return data is self.data and collate is self.collate and len(self.source) == self.split.size
 
     def read(
-        self, assignment: BatchAssignment, layout: BatchFormat, world: World, *, workers: int
+        self, assignment: SegmentBatches, layout: BatchFormat, world: World, *, workers: int
     ) -> Iterator[tuple[Any, int]]:
         """Yield the assignment's batches as the loss takes them, with their sizes, read by `workers` processes."""
         sampler = WholeBatches(assignment, world.stage)
@@ -69,21 +67,6 @@ class _Flattened:
 
     def together(self, keys: Keys) -> Batch:
         return (torch.tensor(len(keys)), *self.layout.flatten(self.source.batch(keys)))
-
-
-class _Weights:
-    """Samples that weigh 1 each."""
-
-    def __len__(self) -> int:
-        return PLACEHOLDER_SAMPLES
-
-    def __getitem__(self, key: Key) -> Batch:
-        return (torch.ones(()),)
-
-
-def placeholder_split() -> Split:
-    """Return a training split for planning, which comes before the loop has named its data."""
-    return Split(inputs=_Weights(), targets=_Weights(), size=PLACEHOLDER_SAMPLES)
 
 
 class Collated(NamedTuple):

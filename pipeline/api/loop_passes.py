@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
-from pipeline.api.loop_data import Collated, LoopData, collated, placeholder_split
+from pipeline.api.loop_data import Collated, LoopData, collated
 from pipeline.api.loop_job import LoopJob
 from pipeline.api.sampling import share_pass, stored_order, with_sampler
 from pipeline.checkpointing.resume import ResumeState
@@ -113,8 +113,7 @@ class Passes:
             if order is not None:
                 order.restore(*self._stored_order)
                 share_pass(order, plan.sampler.epoch(plan.first), worker.collectives, lambda: self._job.is_main)
-            worker.task = replace(worker.task, train=replace(placeholder_split(), order=order))  # for checkpoints
-            assignment = worker.begin_pass(plan)
+            assignment = worker.begin_pass(plan, order)
             self._has_passes = True
         current = _Pass(plan, worker.steps)
         self._pass = current

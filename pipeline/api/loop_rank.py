@@ -18,7 +18,6 @@ from pipeline.api.cut import cut_for_run
 from pipeline.api.final_weights import Weights, collect_weights, stage_weights
 from pipeline.api.generation import Call, Generation
 from pipeline.api.initial_weights import share_initial_weights
-from pipeline.api.loop_data import placeholder_split
 from pipeline.api.model_files import ModelFiles
 from pipeline.api.own_module import redirect_dispatch_hooks
 from pipeline.api.result import Result
@@ -94,7 +93,7 @@ class LoopRank:
         if self._on_meta:  # its blocks read the weights themselves
             decisions = decisions.add(init=None, init_partial=False)
         criterion = WeightedMean(self.cut.recipe.plan.metrics)
-        task = Task(model=self.cut, criterion=criterion, train=placeholder_split(), val=None, optimizer=optimizer)
+        task = Task(model=self.cut, criterion=criterion, train=None, val=None, optimizer=optimizer)
         task = replace(task, evaluation=evaluation, model_files=files.as_tensors, own_batch_size=data.own_batch_size)
         task = replace(task, has_count=data.count is not None)
         if settings.dry_run or settings.measure:

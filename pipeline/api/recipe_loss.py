@@ -62,7 +62,7 @@ def task_with_module(module: nn.Module, splits: Splits, criterion: Criterion, gi
 def task_with_loss(task: Task, given: str) -> Task:
     """Replace the criterion of a model of blocks by --loss, a mean over samples, which is given the inputs too."""
     loss = _load_loss(given)
-    train = task.train
+    train = task.training_data
     inputs = _stacked(train.inputs, train.size)
     targets = _stacked(train.targets, train.size)
     # A trial run gives the names of the metrics that the loss returns.

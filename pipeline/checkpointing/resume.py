@@ -214,6 +214,11 @@ def check_same(
 def _check_same_samples(
     values: Mapping[str, Any], settings: Settings, *, samples: int, batching: Batching, folder: str
 ) -> None:
+    if values["samples"] is None:
+        raise UserError(
+            f"{folder} was written by heturun.Pipeline or a Trainer; continue it there, or give --init to load the "
+            "weights only"
+        )
     is_same_size = values["samples"] == samples
     if batching.drops_last and "global_batch" not in values:  # up to 0.2.0, the size was stored after the cut
         is_same_size |= values["samples"] == samples - samples % sum(_stored_batch_sizes(values))

@@ -25,33 +25,17 @@ class BatchIndexSource(Protocol):
         """Return the global index of batch `k`, or None at the end of the segment."""
 
 
-@dataclass(frozen=True)
-class StaticBatchIndices:
-    """The identity mapping, up to batch `stop`."""
-
-    stop: int
-
-    def batch_index(self, k: int) -> int | None:
-        return k if k < self.stop else None
-
-
 @dataclass(frozen=True, kw_only=True)
-class BatchAssignment:
+class SegmentBatches:
     """A pipeline's batches from `first` to the end of the segment. Iterating yields their micro-batches, repeatably.
 
     Attributes:
         plan: gives the samples of a global batch index.
-        samples: what the loader reads, from micro-batch `begin` to `end` (None: to its end). Assignments that share
-            this object are read without restarting the loader.
     """
 
-    segments: Segments
     plan: TrainSampler
     batch_indices: BatchIndexSource
     first: int
-    samples: MicrobatchSampler
-    begin: int
-    end: int | None
 
     def __iter__(self) -> Iterator[int]:
         k, parts = self.first, self.plan.microbatches
@@ -70,10 +54,6 @@ class BatchAssignment:
         k, part = divmod(microbatch, self.plan.microbatches)
         return self.plan.name(self.batch_index(k) * self.plan.microbatches + part)
 
-    def update(self, microbatch: int) -> int:
-        """Return the zero-based number of the update that a micro-batch contributes to."""
-        return self.segments.update(self.batch_index(microbatch // self.plan.microbatches))
-
     def is_empty(self, microbatch: int) -> bool:
         """Return whether a short batch has no sample left for this micro-batch."""
         k, part = divmod(microbatch, self.plan.microbatches)
@@ -86,3 +66,22 @@ class BatchAssignment:
     def length(self, k: int) -> int:
         """Return the number of this pipeline's samples in batch `k`."""
         return self.plan.batch_length(self.batch_index(k))
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchAssignment(SegmentBatches):
+    """A segment's batches in a run that was planned in advance.
+
+    Attributes:
+        samples: what the loader reads, from micro-batch `begin` to `end` (None: to its end). Assignments that share
+            this object are read without restarting the loader.
+    """
+
+    segments: Segments
+    samples: MicrobatchSampler
+    begin: int
+    end: int | None
+
+    def update(self, microbatch: int) -> int:
+        """Return the zero-based number of the update that a micro-batch contributes to."""
+        return self.segments.update(self.batch_index(microbatch // self.plan.microbatches))

@@ -184,6 +184,24 @@ class Segments:
             sync_points.append(at)
         return tuple(sync_points)
 
+    def has(self, segment: int) -> bool:
+        """Whether the run goes on to this segment."""
+        return segment < len(self.sync_points)
+
+    @property
+    def after_last(self) -> int:
+        """The number under which replicas make their requests after training."""
+        return len(self.sync_points)
+
+    def updates_before(self, segment: int) -> int:
+        """Return the updates of the whole run, including those before a resume, at the start of a segment."""
+        batches = self.sync_points[segment - 1] if segment else self.step_schedule.start
+        return self.step_schedule.updates_after(batches)
+
+    def ends_epoch(self, updates: int) -> bool:
+        """Whether an epoch is known to end after this many updates."""
+        return self.step_schedule.ends_epoch(self.step_schedule.batch_after(updates))
+
     def end_early(self, segment: int, batches: int) -> None:
         """Make a segment end after `batches` batches, for an unscheduled checkpoint; the rest becomes the next one.
 
@@ -232,3 +250,37 @@ class Segments:
     def update(self, batch_index: int) -> int:
         """Return the zero-based update that a global batch contributes to, which decides its learning rate."""
         return self.step_schedule.updates_after(self.batch(batch_index) + 1) - 1
+
+
+class OpenSegments:
+    """The segments of a caller's loop, which are added as they begin. Its methods are those of `Segments`."""
+
+    def __init__(self) -> None:
+        self._updates_before = [0]  # each segment, and the next
+        self._newest = (0, 0)
+
+    def add(self, first: int, stop: int, *, steps: int) -> None:
+        """Add the segment of the global batches [first, stop), after which the job has made `steps` steps."""
+        self._updates_before.append(steps)
+        self._newest = (first, stop)
+
+    def has(self, segment: int) -> bool:
+        """Another may always follow."""
+        return True
+
+    @property
+    def after_last(self) -> int:
+        return len(self._updates_before)
+
+    def updates_before(self, segment: int) -> int:
+        return self._updates_before[segment]
+
+    def ends_epoch(self, updates: int) -> bool:
+        return False
+
+    def checkpoints(self, segment: int) -> bool:
+        return False
+
+    def batch_indices(self, segment: int) -> tuple[int, int]:
+        """Return the range of the newest segment, the only one that replicas ask for."""
+        return self._newest

@@ -153,7 +153,7 @@ class TrainSampler:
         _check_pipeline(self.pipeline, self.pipelines)
         smallest = min(self.batch_sizes or (self.batch_size,))
         if smallest < self._least_share:
-            raise UserError(self._too_small(smallest))
+            raise batch_too_small(smallest, self.microbatches, self.min_samples)
         if self.every_sample and not self.drop_last:
             if self.size < self.min_samples:
                 raise UserError(
@@ -180,14 +180,6 @@ class TrainSampler:
     def _least_share(self) -> int:
         """The samples that a pipeline needs; with a `tail`, some of its micro-batches may stay empty."""
         return self.min_samples * (1 if self.tail else self.microbatches)
-
-    def _too_small(self, batch_size: int) -> str:
-        enough, fewer = self.microbatches * self.min_samples, batch_size // self.min_samples
-        cut = f"a batch of {batch_size} cannot be split into {self.microbatches} micro-batches"
-        if self.min_samples > 1:
-            cut += f" of {self.min_samples} samples or more, without which BatchNorm has no variance"
-        remedy = f"give --batch-size {enough} or more"
-        return f"{cut}; {remedy}" + (f", or --microbatches {fewer} or fewer" if fewer else "")
 
     @property
     def shortest(self) -> int:
@@ -458,6 +450,17 @@ class ValidationSampler:
     def _range(self) -> tuple[int, int]:
         start = self.size * self.pipeline // self.pipelines
         return start, self.size * (self.pipeline + 1) // self.pipelines
+
+
+def batch_too_small(batch_size: int, microbatches: int, min_samples: int) -> UserError:
+    """Return the error of a batch that cannot give each of its micro-batches `min_samples` samples."""
+    problem = f"a batch of {batch_size} cannot be split into {microbatches} micro-batches"
+    if min_samples > 1:
+        problem += f" of {min_samples} samples or more, without which BatchNorm has no variance"
+    remedy = f"give --batch-size {microbatches * min_samples} or more"
+    if batch_size >= min_samples:
+        remedy += f", or --microbatches {batch_size // min_samples} or fewer"
+    return UserError(f"{problem}; {remedy}")
 
 
 def _check_positive(**numbers: int) -> None:

@@ -86,18 +86,20 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
     if PROBE not in os.environ and HOST_DIRECTORY not in os.environ:
         return
     task = task_of()
+    if task.train is None:  # a Trainer has `identify_trainer`
+        return
     if isinstance(task.model, CutModel) and settings.init is None:  # else the weights are yet to be built or read
         _note_frozen_weights(task.model.recipe.template)
     if not _identifies(world):
         return
 
-    columns = stored_fingerprint(task.train) or []
+    columns = stored_fingerprint(task.training_data) or []
     job = _job_identity() if PROBE in os.environ else None
     if job and "computation" not in job and isinstance(task.model, CutModel):
         # Release 0.2.0 has stopped the job. The last column counts labels, which it guessed on the meta device.
         columns = columns[:-1]
-    training = [list(fingerprint(task.train)), *columns]
-    data = {"training": [task.train.size, training]}
+    training = [list(fingerprint(task.training_data)), *columns]
+    data = {"training": [task.training_data.size, training]}
     for name, split in {"validation": task.val, **task.evaluation.named, "test": task.evaluation.test}.items():
         labels = fingerprint(split)
         data[name] = [labels.size, [list(labels)]]
@@ -169,7 +171,7 @@ def _note_frozen_weights(model: nn.Module) -> None:
 
 def _forward_of(task: Task) -> Forward:
     """Return the task's model and loss on its first training samples."""
-    count = 1 if task.needs_single_samples else min(COMPARED_SAMPLES, task.train.size)
+    count = 1 if task.needs_single_samples else min(COMPARED_SAMPLES, task.training_data.size)
     keys = [(0, index) for index in range(count)]
 
     def read(samples: Samples) -> Batch:
@@ -179,8 +181,8 @@ def _forward_of(task: Task) -> Forward:
 
     if isinstance(task.model, CutModel):
         recipe = task.model.recipe
-        return ModuleForward(recipe.template, recipe.loss, recipe.batches, read(task.train.inputs))
-    return BlocksForward(task.model, task.criterion, read(task.train.inputs), read(task.train.targets))
+        return ModuleForward(recipe.template, recipe.loss, recipe.batches, read(task.training_data.inputs))
+    return BlocksForward(task.model, task.criterion, read(task.training_data.inputs), read(task.training_data.targets))
 
 
 def _add_computation(

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from pipeline.core.peers import Group
 from pipeline.loading.batch_dispatch import BatchDispatcher
-from pipeline.loading.epochs import Segments
+from pipeline.loading.epochs import OpenSegments, Segments
 from pipeline.loading.sampler import TrainSampler
 from pipeline.replicas.background import BackgroundRunner, InlineRunner
 from pipeline.replicas.carrier import Carrier, mixes_on_device
@@ -143,8 +143,8 @@ class ReplicaBuilder:
 
     def build(
         self,
-        segments: Segments,
-        sampler: TrainSampler,
+        segments: Segments | OpenSegments,
+        sampler: TrainSampler | None,
         *,
         late: bool,
         on_distance: Callable[[int, float], object] = lambda update, distance: None,
@@ -246,9 +246,9 @@ class ReplicaBuilder:
         return replace(context, carrier=carrier)
 
     def _make_reducer(
-        self, section: SectionParts, health: ReplicaHealth, mixer: WeightMixer, segments: Segments
+        self, section: SectionParts, health: ReplicaHealth, mixer: WeightMixer, segments: Segments | OpenSegments
     ) -> Reducer:
-        stage, schedule = self.stage, segments.step_schedule
+        stage = self.stage
         background = self.runtime.background("exchanging gradients") if self.sync.overlaps_push else None
         reducer = SynchroniserReducer(
             section.weights,
@@ -261,7 +261,7 @@ class ReplicaBuilder:
             self.runtime.now,
             find_unused_parameters=stage.may_skip_parameters,
             uneven=self.options.uneven,
-            ends_epoch=lambda step: schedule.ends_epoch(schedule.batch_after(step)),
+            ends_epoch=segments.ends_epoch,
             health=NO_CHECKS if self.options.scales_loss else health,
         )
         return stage.wrap_reducer(reducer)

@@ -29,9 +29,9 @@ from pipeline.coordination.rpc.retry import Backoff
 from pipeline.core.agreement import Fold
 from pipeline.core.peers import Group, endpoint_in
 from pipeline.errors import CoordinatorLost, Fenced, GroupBroken, PeerLost
-from pipeline.loading.batch_assignment import BatchAssignment
+from pipeline.loading.batch_assignment import BatchAssignment, BatchIndexSource, SegmentBatches
 from pipeline.loading.batch_dispatch import BatchDispatcher, DispatchedSampler
-from pipeline.loading.epochs import Segments
+from pipeline.loading.epochs import OpenSegments, Segments
 from pipeline.loading.sampler import TrainSampler
 from pipeline.replicas.collectives import Done
 from pipeline.replicas.consensus_distance import ConsensusProbe
@@ -89,7 +89,7 @@ class ElasticReplicas:
 
     Args:
         late: whether the job was already training when this worker joined.
-        plan: the sampler that maps a global batch index to its samples.
+        plan: the sampler that maps a global batch index to its samples; None with `OpenSegments`.
         threads: run the final averages of the sections.
         on_rejoin: called whenever this pipeline has joined a running job.
         timeout_s: how long to keep trying to copy a replica's state.
@@ -111,8 +111,8 @@ class ElasticReplicas:
         elastic_group: ElasticGroup,
         *,
         late: bool,
-        segments: Segments,
-        plan: TrainSampler,
+        segments: Segments | OpenSegments,
+        plan: TrainSampler | None,
         dispatcher: BatchDispatcher,
         sections: Sequence[ReplicaSection],
         threads: SectionThreads,
@@ -135,7 +135,11 @@ class ElasticReplicas:
         self.lost = elastic_group.lost
         self.distance = 0.0  # between this replica and the mean, at the last sync point
         self._group, self._joined_late = elastic_group, late
-        self._segments, self._sampler, self._dispatcher, self._probe = segments, plan, dispatcher, probe
+        self._segments = segments
+        self._sampler = plan
+        self._microbatches = 1 if plan is None else plan.microbatches  # a caller's loop numbers its own
+        self._dispatcher = dispatcher
+        self._probe = probe
         self._sections, self._threads, self._on_rejoin = sections, threads, on_rejoin
         self._per_replica_momentum, self._follows_team_leader = per_replica_momentum, follows_team_leader
         self._timeout_s, self._now, self._pause = timeout_s, now, pause
@@ -193,7 +197,9 @@ class ElasticReplicas:
             self._reset_sync()
         for section, own in zip(self._sections, self._states, strict=True):
             section.health.begin(own.read())
-        self.mixer.step = self._steps_before(0)
+        # It counts from the start of the whole run, so that after a resume periodic schedules continue and random
+        # draws do not repeat.
+        self.mixer.step = self._segments.updates_before(0)
         state.weights_replaced(0)
 
     def _reset_sync(self) -> None:
@@ -267,7 +273,7 @@ class ElasticReplicas:
         for section in self._sections:
             section.health.rejoined()
         self._dispatcher.generation = welcome.generation
-        if copied < welcome.segment < len(self._segments.sync_points):
+        if copied < welcome.segment and self._segments.has(welcome.segment):
             # The other stages may have begun the segment, and wait for this one. So it runs the segment even if it is
             # fenced or the job ends while it copies: all stages drain, and meet the same error at the final average.
             with suppress(JobOver, *DEFERRED_ERRORS):
@@ -275,14 +281,16 @@ class ElasticReplicas:
         if self._begins_after_copy:  # which keeps the outer state that was copied
             self._reset_sync()
         self.segment, self.k = welcome.segment, welcome.k
-        self.mixer.step = max(self._steps_before(self.segment), welcome.step)  # in step with the other replicas
-        self._state.weights_replaced(self.k * self._sampler.microbatches)
+        self.mixer.step = max(
+            self._segments.updates_before(self.segment), welcome.step
+        )  # in step with the other replicas
+        self._state.weights_replaced(self.k * self._microbatches)
         self._on_rejoin()
         self._group.event_log.note("joined", segment=self.segment, k=self.k, generation=welcome.generation)
 
     def _catch_up_on_cuts(self, segment: int) -> None:
         """Learn where a segment starts, since earlier ones may have ended early while this pipeline was away."""
-        segments = self._segments
+        segments = self._planned
         if self._interruptible and segment > 0:
             first = self._group.client.cut(segment).result().first
             if segment >= len(segments.sync_points) or first != segments.batch_indices(segment)[0]:
@@ -349,32 +357,48 @@ class ElasticReplicas:
 
     # --- a segment
 
+    @property
+    def _planned(self) -> Segments:
+        """The segments of a run that was planned in advance, which alone may be cut, probed or rejoined."""
+        assert isinstance(self._segments, Segments)
+        return self._segments
+
+    def open_segment(self) -> tuple[int, BatchIndexSource]:
+        """Begin the current segment; return this pipeline's first batch in it, and its batches' global indices."""
+        self._group.begin_segment(self.segment)
+        self._group.client.begin(self.segment, *self._segments.batch_indices(self.segment))
+        self._dispatcher.begin(self.segment, self.k)
+        return self.k, self._dispatcher
+
     def begin_segment(self) -> BatchAssignment:
-        segment, dispatcher, plan = self.segment, self._dispatcher, self._sampler
-        self._group.begin_segment(segment)
-        self._group.client.begin(segment, *self._segments.batch_indices(segment))
-        dispatcher.begin(segment, self.k)
+        sampler = self._sampler
+        assert sampler is not None
+        first, batch_indices = self.open_segment()
         return BatchAssignment(
-            segments=self._segments,
-            plan=plan,
-            batch_indices=dispatcher,
-            first=self.k,
-            samples=DispatchedSampler(plan, dispatcher),
-            begin=self.k * plan.microbatches,
+            segments=self._planned,
+            plan=sampler,
+            batch_indices=batch_indices,
+            first=first,
+            samples=DispatchedSampler(sampler, self._dispatcher),
+            begin=first * sampler.microbatches,
             end=None,
         )
 
     def after_update(self, assignment: BatchAssignment, microbatch: int) -> None:
+        self.after_batch(assignment, microbatch // self._microbatches)
+
+    def after_batch(self, assignment: SegmentBatches, k: int) -> None:
+        """Report this pipeline's batches up to `k` as done."""
         self.share_buffers()
-        k = microbatch // self._sampler.microbatches
-        batch_index = self._last_batch_index = assignment.batch_index(k)
+        batch_index = assignment.batch_index(k)
+        self._last_batch_index = batch_index
         if self._group.stage == 0:
             self._group.client.done(k)
         if self._group.event_log.open:
             mixed = self._group.stats.now().mixed
             self._group.event_log.note("update", k=k, ticket=batch_index, mixed=mixed, **self.sync.notes())
         if self._probe.enabled:
-            self._probe.updated(self._segments.update(batch_index) + 1)
+            self._probe.updated(self._planned.update(batch_index) + 1)
 
     def share_buffers(self) -> None:
         for position, group in reversed([*enumerate(self._take_groups())]):  # in one order on all workers
@@ -383,14 +407,14 @@ class ElasticReplicas:
 
     def request_sync_point(self) -> None:
         """Ask the coordinator to end the current segment at the next update that it can; safe from any thread."""
-        segments = self._segments
+        segments = self._planned
         self._group.client.cut(self.segment, segments.pipelines * segments.step_schedule.accumulate)
 
     def _answer_last_probes(self) -> None:
         """Answer the probes up to the end of the segment, whichever replica did the last batches."""
         first, stop = self._segments.batch_indices(self.segment)
-        if stop > first:
-            self._probe.updated(self._segments.update(stop - 1) + 1)
+        if stop > first and self._probe.enabled:
+            self._probe.updated(self._planned.update(stop - 1) + 1)
 
     def final_sync(self) -> None:
         """Average weights and running statistics over all live replicas; retry if one is lost meanwhile."""
@@ -411,9 +435,9 @@ class ElasticReplicas:
             endpoint.p2p.memory.clear()
         self.distance = hypot(*(state.distance(mean) for state, mean in zip(states, means, strict=True)))
         self._write(means)
-        self._state.weights_replaced(self.k * self._sampler.microbatches)
+        self._state.weights_replaced(self.k * self._microbatches)
         # although some replicas have made more updates than others
-        self.mixer.step = self._steps_before(self.segment + 1)
+        self.mixer.step = self._segments.updates_before(self.segment + 1)
         if self.sync.at_sync_point == "keep":
             self._local_weights = local
         for section, mean in zip(sections, means, strict=True):
@@ -426,15 +450,6 @@ class ElasticReplicas:
         except DEFERRED_ERRORS:  # the other stages may be past this point: all meet the error at the next final average
             self._live = members
         self.writer_pipeline = min(self._live, default=self.writer_pipeline)
-
-    def _steps_before(self, segment: int) -> int:
-        """Return the synchroniser's step count at the start of a segment, the same on all replicas.
-
-        It counts from the start of the whole run, so that after a resume periodic schedules continue and random draws
-        do not repeat.
-        """
-        step_schedule, sync_points = self._segments.step_schedule, self._segments.sync_points
-        return step_schedule.updates_after(sync_points[segment - 1] if segment else step_schedule.start)
 
     def _average(self, local: Sequence[Tensor]) -> tuple[list[Tensor], Sequence[int]]:
         """Return each section's mean over the live replicas, and the pipelines that took part."""
@@ -452,7 +467,7 @@ class ElasticReplicas:
                 members = tried[0].group.members
                 if stop is not None:
                     self._end_segment_at(stop)
-                if lost and segment + 1 < len(self._segments.sync_points):
+                if lost and self._segments.has(segment + 1):
                     self._restore_servers(members)
                 return means, members
         raise AssertionError("count() has no end")
@@ -475,7 +490,7 @@ class ElasticReplicas:
         return self._group.client.cut(self.segment).result().stop
 
     def _end_segment_at(self, stop: int) -> None:
-        segments = self._segments
+        segments = self._planned
         if stop < segments.batch_indices(self.segment)[1]:
             segments.end_early(self.segment, segments.batch(stop))
         self._answer_last_probes()
@@ -489,10 +504,10 @@ class ElasticReplicas:
 
     def next_segment(self) -> None:
         local, self._local_weights = self._local_weights, None
-        if self.segment + 1 < len(self._segments.sync_points):
+        if self._segments.has(self.segment + 1):
             if local is not None:
                 self._write(local)
-                self._state.weights_replaced(self.k * self._sampler.microbatches)
+                self._state.weights_replaced(self.k * self._microbatches)
             if self._segments.checkpoints(self.segment):
                 self._reset_sync()  # as a run that resumes from this checkpoint will
         self.segment += 1
@@ -500,7 +515,7 @@ class ElasticReplicas:
     def close(self) -> None:
         self.mixer.close()
         self._threads.close()
-        self._group.begin_segment(len(self._segments.sync_points))
+        self._group.begin_segment(self._segments.after_last)
 
     # --- at a sync point
 
@@ -570,8 +585,8 @@ class ElasticReplicas:
         if client.fenced or self._group.pipeline != min(client.live, default=0):
             return None
         self.writer_pipeline, self._writes_alone = self._group.pipeline, True
-        step_schedule = self._segments.step_schedule
-        return step_schedule.batch_after(step_schedule.updates_after(self._segments.batch(self._last_batch_index)))
+        step_schedule = self._planned.step_schedule
+        return step_schedule.batch_after(step_schedule.updates_after(self._planned.batch(self._last_batch_index)))
 
     # --- statistics
 

@@ -8,15 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import replace
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from pipeline.core.sections import Sections
-from pipeline.loading.batch_assignment import BatchAssignment, StaticBatchIndices
-from pipeline.loading.epochs import Segments
+from pipeline.loading.batch_assignment import BatchAssignment, BatchIndexSource
+from pipeline.loading.epochs import OpenSegments, Segments
 from pipeline.loading.sampler import TrainSampler
 from pipeline.replicas.buffers import SharedBuffers
 from pipeline.replicas.collectives import StaticCollectives
@@ -34,7 +33,7 @@ class StaticReplicas:
     """`Replicas` over torch.distributed; the job fails if one is lost.
 
     Args:
-        plan: the sampler of this pipeline.
+        plan: the sampler of this pipeline; None with `OpenSegments`.
         sections: those of the whole job.
         late: names of the (tied) parameters that receive more gradient after the backward.
         shared_memory: whether replicas on the CPUs of one host may all-reduce through shared memory.
@@ -53,8 +52,8 @@ class StaticReplicas:
         self,
         collectives: StaticCollectives,
         stage: Stage,
-        plan: TrainSampler,
-        segments: Segments,
+        plan: TrainSampler | None,
+        segments: Segments | OpenSegments,
         *,
         sections: Sections,
         late: frozenset[str],
@@ -63,16 +62,8 @@ class StaticReplicas:
     ) -> None:
         self._collectives, self._stage, self._shared_memory = collectives, stage, shared_memory
         self._pipelines, self._has_shares = collectives.world.num_pipelines, has_shares
-        start, end = segments.step_schedule.start, segments.step_schedule.total_batches
-        self._assignment = BatchAssignment(
-            segments=segments,
-            plan=plan,
-            batch_indices=StaticBatchIndices(start),
-            first=start,
-            samples=plan,
-            begin=start * plan.microbatches,
-            end=end * plan.microbatches,
-        )
+        self._segments = segments
+        self._sampler = plan
         self.gate, world = BatchGate(), collectives.world
         self._all_sections = sections if self._pipelines > 1 else Sections()
         for section in self._all_sections:
@@ -115,10 +106,26 @@ class StaticReplicas:
     def rejoin_if_fenced(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def begin_segment(self) -> BatchAssignment:
-        first, stop = self._assignment.segments.batch_indices(self.segment)
+    def open_segment(self) -> tuple[int, BatchIndexSource]:
+        """Begin the current segment; return this pipeline's first batch in it, and its batches' global indices."""
+        first, stop = self._segments.batch_indices(self.segment)
         self.gate.begin(first, stop)
-        return replace(self._assignment, first=first, batch_indices=self.gate)
+        return first, self.gate
+
+    def begin_segment(self) -> BatchAssignment:
+        segments = self._segments
+        sampler = self._sampler
+        assert isinstance(segments, Segments) and sampler is not None
+        first, batch_indices = self.open_segment()
+        return BatchAssignment(
+            segments=segments,
+            plan=sampler,
+            batch_indices=batch_indices,
+            first=first,
+            samples=sampler,
+            begin=segments.step_schedule.start * sampler.microbatches,
+            end=segments.step_schedule.total_batches * sampler.microbatches,
+        )
 
     def after_update(self, assignment: BatchAssignment, microbatch: int) -> None:
         self.share_buffers()
@@ -131,7 +138,8 @@ class StaticReplicas:
     def final_sync(self) -> None:
         early = self.gate.is_cut
         if early:
-            self._assignment.segments.end_early(self.segment, self.gate.stop)
+            assert isinstance(self._segments, Segments)
+            self._segments.end_early(self.segment, self.gate.stop)
         self.share_buffers()
         for section in self._sections:
             if buffers := floating_buffers(section.statistics):
@@ -176,7 +184,7 @@ class StaticReplicas:
             live[name].copy_(rows[self._collectives.world.pipeline])
 
     def next_segment(self) -> None:
-        if self.segment + 1 < len(self._assignment.segments.sync_points):
+        if self._segments.has(self.segment + 1):
             self.restore_statistics(self.unaveraged)
         self.unaveraged = {}
         self.segment += 1

@@ -27,7 +27,7 @@ from pipeline.legacy.renamed import renamed_fields, renamed_keywords, wrapped_fi
 from pipeline.loading.epochs import START_OF_DATA, DataPosition, StepSchedule
 from pipeline.loading.loader import Samples
 from pipeline.loading.non_iid import InterleavedOrder, shares, whole_batches
-from pipeline.loading.sampler import ENDLESS, EpochOrder, Tail, TrainSampler, sequential_order
+from pipeline.loading.sampler import ENDLESS, EpochOrder, Tail, TrainSampler, batch_too_small, sequential_order
 from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.criterion import Criterion
 from pipeline.models.layered import LayeredModel, Tensors
@@ -71,7 +71,7 @@ def is_stream(split: Split) -> bool:
     return getattr(split, "stream", False)
 
 
-def sampler_order(split: Split) -> SamplerOrder | None:
+def sampler_order(split: Split | None) -> SamplerOrder | None:
     """Return the order of a split that a user's sampler draws from."""
     return getattr(split, "order", None)
 
@@ -117,6 +117,7 @@ class Task:
     """What to train: a model as blocks, its criterion and its data.
 
     Attributes:
+        train: None if the loop is the caller's, which brings its data pass by pass or batch by batch.
         imagenet_style: whether the data are ImageNet-style images that must be decoded. Selects the default number of
             loader workers and the decay of `--lr-schedule reference`.
         order: the order of the samples in each epoch, if it is not random.
@@ -134,7 +135,7 @@ class Task:
 
     model: LayeredModel
     criterion: Criterion
-    train: Split
+    train: Split | None
     val: Split | None
     imagenet_style: bool = False
     order: EpochOrder | None = None
@@ -148,6 +149,12 @@ class Task:
     own_batch_size: int | None = None
     needs_single_samples: bool = False
     has_count: bool = False
+
+    @property
+    def training_data(self) -> Split:
+        """`train`, for code that only runs where the loop is ours."""
+        assert self.train is not None
+        return self.train
 
     @property
     def validation_sets(self) -> Mapping[str, Split]:
@@ -165,8 +172,11 @@ class Task:
 
     def first_loss(self, samples: int, device: torch.device) -> Callable[[Tensors], Tensor]:
         """Return a function from the model's outputs to the loss against the first `samples` training targets."""
-        rows = [self.train.targets[number % self.train.size] for number in range(samples)]
-        targets = tuple(torch.stack(column).to(device) for column in zip(*rows, strict=True))
+        if self.train is None:  # the model is cut, so its targets are the samples' weights
+            targets: Tensors = (torch.ones(samples, device=device),)
+        else:
+            rows = [self.train.targets[number % self.train.size] for number in range(samples)]
+            targets = tuple(torch.stack(column).to(device) for column in zip(*rows, strict=True))
         count = self.criterion.count(targets)
         return lambda outputs: self.criterion(outputs, targets, count)[0]
 
@@ -227,7 +237,7 @@ class RunPlan:
     counts: tuple[int, ...]  # blocks per stage of the model
     schedule: Schedule
     spec: PipelineSpec
-    step_schedule: StepSchedule
+    step_schedule: StepSchedule | None  # None if the loop is the caller's
     ties: tuple[Tie, ...]
     pipelines: int
     global_batch: int | None = None  # the samples of an update, for checkpoints
@@ -245,6 +255,27 @@ class RunPlan:
     @cached_property
     def batch(self) -> BatchPlan:
         return BatchPlan.of(self.settings, self.pipelines)
+
+    @property
+    def steps(self) -> StepSchedule:
+        """`step_schedule`, for code that only runs where the loop is ours."""
+        assert self.step_schedule is not None
+        return self.step_schedule
+
+    def updates_after(self, batches: int) -> int:
+        """Return the updates after `batches` batches; a caller's loop makes one for each."""
+        if self.step_schedule is None:
+            return batches
+        return self.step_schedule.updates_after(batches)
+
+    def ends_after(self, batches: int) -> bool:
+        """Return whether the run is known to be over after `batches` batches."""
+        return self.step_schedule is not None and batches >= self.step_schedule.total_batches
+
+    @property
+    def is_interruptible(self) -> bool:
+        """Whether signals, clocks or callbacks may cut a segment short."""
+        return self.step_schedule is not None and (self.settings.saves_state or self.step_schedule.cuts_on_request)
 
     @property
     def partitions(self) -> Partitions:
@@ -334,7 +365,8 @@ def plan_run(
         unequal = ()
     _check_batch_sizes(settings, task, pipelines=pipelines)
     if not settings.evaluate:
-        check_stream(settings, task.train)
+        if task.train is not None:
+            check_stream(settings, task.train)
         deepest = max(map(len, (counts, *unequal)))
         decisions = _completed(decisions, resume, pipelines=pipelines, stages=deepest, elastic=elastic)
         settings = decisions.settings
@@ -343,18 +375,24 @@ def plan_run(
         ties = ties_of(task.model, counts, stages_per_worker=stages.stages_per_worker, v_shaped=stages.v_shaped)
         unequal_ties = tuple(ties_of(task.model, partition) for partition in unequal)
         min_samples = min_microbatch_size(settings, task, position, pipelines=pipelines)
-    sampler = _first_sampler(settings, task, position, pipelines=pipelines, min_samples=min_samples)
     schedule = schedule_of(settings.pipeline)
-    step_schedule = _step_schedule(settings, sampler, task, resume=resume, syncs_at_epoch_end=elastic)
-    epochs = _epochs_for_steps(settings, step_schedule, endless=sampler.size == ENDLESS)
-    if epochs is not None:
-        decisions = decisions.add(epochs=epochs, steps_set_length=True)
-        settings = decisions.settings
-        step_schedule = replace(step_schedule, epochs=epochs)
-    if elastic and _runs_across_epochs(settings, step_schedule, schedule, stages=len(counts)):
-        step_schedule = replace(step_schedule, syncs_at_epoch_end=False)
-    check_data_partition(settings, task, elastic=elastic)
-    spec = _pipeline_spec(settings, counts, sampler, step_schedule, ties=ties, pipelines=pipelines, elastic=elastic)
+    step_schedule = None
+    global_batch = None
+    if task.train is None:  # the caller's steps will show both
+        _check_batch_can_be_split(settings, pipelines=pipelines, min_samples=min_samples)
+    else:
+        global_batch = settings.global_batch_size(pipelines) * settings.accumulate
+        sampler = _first_sampler(settings, task, position, pipelines=pipelines, min_samples=min_samples)
+        step_schedule = _step_schedule(settings, sampler, task, resume=resume, syncs_at_epoch_end=elastic)
+        epochs = _epochs_for_steps(settings, step_schedule, endless=sampler.size == ENDLESS)
+        if epochs is not None:
+            decisions = decisions.add(epochs=epochs, steps_set_length=True)
+            settings = decisions.settings
+            step_schedule = replace(step_schedule, epochs=epochs)
+        if elastic and _runs_across_epochs(settings, step_schedule, schedule, stages=len(counts)):
+            step_schedule = replace(step_schedule, syncs_at_epoch_end=False)
+        check_data_partition(settings, task, elastic=elastic)
+    spec = _pipeline_spec(settings, counts, step_schedule, ties=ties, pipelines=pipelines, elastic=elastic)
     spec = replace(spec, microbatches=settings.microbatches_of(pipeline), by_section=bool(unequal))
     _warn_of_barrier(schedule, spec)
     plan = RunPlan(
@@ -365,7 +403,7 @@ def plan_run(
         step_schedule=step_schedule,
         ties=ties,
         pipelines=pipelines,
-        global_batch=settings.global_batch_size(pipelines) * settings.accumulate,
+        global_batch=global_batch,
         min_samples=min_samples,
         resume=resume,
         unequal=unequal,
@@ -391,12 +429,22 @@ def _completed(
     return decisions
 
 
+def _check_batch_can_be_split(settings: Settings, *, pipelines: int, min_samples: int) -> None:
+    """Raise `UserError` if a batch is too small for its micro-batches, as a sampler would."""
+    smallest = min(settings.batch_size_of(pipeline) for pipeline in range(pipelines))
+    microbatches = settings.microbatches_of(0)
+    may_stay_empty = _nominal_tail(settings, pipelines=pipelines) is not None
+    needed = min_samples if may_stay_empty else min_samples * microbatches
+    if smallest < needed:
+        raise batch_too_small(smallest, microbatches, min_samples)
+
+
 def _first_sampler(
     settings: Settings, task: Task, position: DataPosition, *, pipelines: int, min_samples: int
 ) -> TrainSampler:
     """Return the sampler of pipeline 0, whose batches number the steps, and warn of samples that are left out."""
-    size = samples_read(settings, task.train.size, pipelines=pipelines)
-    _warn_of_unread_samples(settings, size, task.train.size)
+    size = samples_read(settings, task.training_data.size, pipelines=pipelines)
+    _warn_of_unread_samples(settings, size, task.training_data.size)
     sampler = make_sampler(
         settings,
         size,
@@ -470,8 +518,8 @@ def _check_batch_sizes(settings: Settings, task: Task, *, pipelines: int) -> Non
     global_batch = settings.global_batch_size(pipelines)
     if not batching_of(settings, task).sets_order:
         return
-    if task.train.size < global_batch:
-        raise _no_whole_batch(task.train.size, global_batch)
+    if task.training_data.size < global_batch:
+        raise _no_whole_batch(task.training_data.size, global_batch)
     if settings.unequal_batches:
         raise UserError(
             f"{settings.shares_option}: every pipeline has an equal part of the data to itself here "
@@ -499,7 +547,9 @@ def check_stream(settings: Settings, train: Split) -> None:
 
 def _checked(plan: RunPlan) -> RunPlan:
     """Return the plan, unless its programs can deadlock."""
-    batches = plan.step_schedule.total_batches - plan.step_schedule.start
+    batches = 1  # in each program of a caller's loop
+    if plan.step_schedule is not None:
+        batches = plan.step_schedule.total_batches - plan.step_schedule.start
     if plan.unequal and plan.spec.replicas > 1 and not plan.settings.evaluate:
         specs = [plan.spec_of(pipeline) for pipeline in range(plan.pipelines)]
         validate_sections(plan.schedule, specs, plan.sections(), batches)
@@ -575,8 +625,7 @@ def _step_schedule(
 def _pipeline_spec(
     settings: Settings,
     counts: tuple[int, ...],
-    data: TrainSampler,
-    step_schedule: StepSchedule,
+    step_schedule: StepSchedule | None,
     *,
     ties: tuple[Tie, ...],
     pipelines: int,
@@ -587,11 +636,14 @@ def _pipeline_spec(
     acts_on = sync.acts_on if elastic else frozenset({"gradients"})
     norm = settings.clip_grad_norm is not None or settings.amp == "fp16"
     workers = len(counts) // settings.num_stages_per_worker
+    batches_per_epoch = None  # unless a program runs across epochs
+    if step_schedule is not None and not step_schedule.syncs_at_epoch_end:
+        batches_per_epoch = step_schedule.batches_per_epoch
     return replace(
         settings.stage_placement(workers),
         accumulate=settings.accumulate,
-        batches_per_epoch=None if step_schedule.syncs_at_epoch_end else data.batches_per_epoch,
-        first=step_schedule.start,
+        batches_per_epoch=batches_per_epoch,
+        first=0 if step_schedule is None else step_schedule.start,
         replicas=pipelines if "gradients" in acts_on else 1,
         mixing=sync.every if "parameters" in acts_on else 0,
         first_come=sync.partners == "partial" or mixes_on_device(settings.replica_transport, sync),
@@ -611,9 +663,13 @@ def min_microbatch_size(settings: ScheduleConfig, task: Task, position: DataPosi
     """Return the smallest allowed micro-batch; the model is only probed if a single sample could occur."""
     if settings.unequal_batches or settings.nominal_batch_sizes:  # a small share of a last batch has few samples
         return task.least_samples
+    if task.train is None:  # batches of any size may come
+        return task.least_samples
     if position.samples:  # the rest of that epoch is batched again, and may end in a smaller batch
         return task.least_samples
-    samplers = [make_sampler(settings, task.train.size, pipelines=count, pipeline=0) for count in (pipelines, 1)]
+    samplers = [
+        make_sampler(settings, task.training_data.size, pipelines=count, pipeline=0) for count in (pipelines, 1)
+    ]
     if min(sampler.shortest for sampler in samplers) > 1:
         return 1
     return task.least_samples

@@ -272,7 +272,7 @@ def with_seeded_samples(task: Task, seed: int) -> Task:
 
     This covers scripts that build their own `Task`. What `--dataset FILE.py:NAME` gives is seeded already.
     """
-    train = _seeded_if_random(task.train, seed, TRAIN)
+    train = None if task.train is None else _seeded_if_random(task.train, seed, TRAIN)
     val = None if task.val is None else _seeded_if_random(task.val, seed, VALIDATION)
     if train is task.train and val is task.val:
         return task

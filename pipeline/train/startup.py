@@ -188,7 +188,8 @@ def plan_and_check(
     if settings.requires_encryption:
         check_encryption(settings, collectives)
     fingerprint = None
-    if trains and world.stage == 0 and (settings.saves_state or settings.resume is not None):
+    uses_checkpoints = settings.saves_state or settings.resume is not None
+    if trains and world.stage == 0 and uses_checkpoints and task.train is not None:
         fingerprint = stored_fingerprint(task.train, untrimmed_size(task.train))
     resume = broadcast_resume_state(settings, collectives, task=task if trains else None, fingerprint=fingerprint)
     memory = MemoryModel(task, world)
@@ -377,7 +378,7 @@ def describe_run(plan: RunPlan, world: World) -> str:
         lr = with_scaled_lr(plan.settings, pipelines=world.num_pipelines).learning_rate
         parts.append(f"learning rate {lr:g} (--scale-lr {plan.settings.scale_lr})")
     if plan.settings.optimizer == "lbsgd":
-        parts.append(describe_large_batch(plan.settings, plan.step_schedule))
+        parts.append(describe_large_batch(plan.settings, plan.steps))
     return "; ".join(parts)
 
 

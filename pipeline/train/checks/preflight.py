@@ -34,7 +34,7 @@ def check_weights(settings: Settings, task: Task, *, pipelines: int | None = Non
         flag = "--init" if directory is None else "--resume"
         logger.info(f"{flag} {path}: not checked, since this host has no such path")
     elif directory is not None:
-        samples = None if settings.evaluate else untrimmed_size(task.train)
+        samples = None if settings.evaluate else untrimmed_size(task.training_data)
         batching = batching_of(settings, task)
         resume = find_resume_state(directory, settings, samples=samples, pipelines=pipelines, batching=batching)
         logger.info(f"a run would resume from {resume.folder} after {resume.updates} updates")

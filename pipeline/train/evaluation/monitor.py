@@ -51,7 +51,7 @@ class Monitor(ValuesOnly):
 
     def __init__(self, plan: RunPlan, task: Task, collectives: Collectives) -> None:
         self._settings = plan.settings
-        self._schedule = plan.step_schedule
+        self._schedule = plan.steps
         self._collectives = collectives
         self._directories: list[Path] = []  # where the best checkpoint may be
         if plan.settings.checkpoint:

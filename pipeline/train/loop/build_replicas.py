@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from pipeline.core.attempt import current_attempt
 from pipeline.errors import UserError
-from pipeline.loading.epochs import Segments
+from pipeline.loading.epochs import OpenSegments, Segments
 from pipeline.loading.sampler import TrainSampler, interleaved_sampler
 from pipeline.models.layered import LayeredModel
 from pipeline.replicas.background import ThreadRunner
@@ -62,8 +62,8 @@ class SyncComponents:
     sections: tuple[StageSection, ...] = ()  # of the stage, if they have separate elastic rounds
 
 
-def plan_segments(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Segments, TrainSampler]:
-    """Return the run's segments, and the sampler that maps a global batch index to its samples."""
+def plan_batches(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[TrainSampler, int]:
+    """Return the sampler that maps a global batch index to its samples, and the indices in one step of the job."""
     pipelines = plan.batch.per_step
     dispatched = isinstance(collectives, ElasticCollectives)
     per_index = plan.settings.team if dispatched else pipelines  # pipelines that share one global batch index
@@ -71,9 +71,9 @@ def plan_segments(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[
     # If interleaved, all pipelines take part in the last update of an epoch.
     interleaved = dispatched and sync.equal_batches and (averages_gradients(sync) or plan.batch.has_shares)
     shards = pipelines if interleaved else per_index
-    num_samples = samples_read(plan.settings, task.train.size, pipelines=pipelines)
+    num_samples = samples_read(plan.settings, task.training_data.size, pipelines=pipelines)
     team = per_index if dispatched else 1
-    order = task.order or partitioned_order(plan.settings, task.train, pipelines=pipelines, team=team)
+    order = task.order or partitioned_order(plan.settings, task.training_data, pipelines=pipelines, team=team)
     sampler = make_sampler(
         plan.settings,
         num_samples,
@@ -86,9 +86,15 @@ def plan_segments(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[
     if interleaved:
         # The pipelines then read the same samples as those of a static job.
         sampler = interleaved_sampler(sampler, team=per_index, keep_tail=plan.settings.elastic)
+    return sampler, pipelines // per_index
+
+
+def plan_segments(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[Segments, TrainSampler]:
+    """Return the segments of a run that is planned in advance, and its sampler."""
+    sampler, indices_per_step = plan_batches(plan, task, collectives)
     segments = Segments(
-        step_schedule=plan.step_schedule,
-        pipelines=pipelines // per_index,
+        step_schedule=plan.steps,
+        pipelines=indices_per_step,
         global_batches_per_epoch=sampler.batches_per_epoch,
         first_batch_index=sampler.first_batch,
     )
@@ -101,8 +107,8 @@ def make_sync_components(
     stage: Stage,
     transport: Transport,
     *,
-    segments: Segments,
-    sampler: TrainSampler,
+    segments: Segments | OpenSegments,
+    sampler: TrainSampler | None,
     guard: AbstractContextManager[Any],
     on_consensus_distance: Callable[[int, float], object],
     on_rejoin: Callable[[], object],
@@ -118,7 +124,8 @@ def make_sync_components(
         uneven: as `Criterion.uneven`.
     """
     if isinstance(collectives, ElasticCollectives):
-        uneven = uneven or plan.batch.is_unequal or (plan.settings.team > 1 and sampler.has_unequal_batch)
+        has_unequal_team = plan.settings.team > 1 and sampler is not None and sampler.has_unequal_batch
+        uneven = uneven or plan.batch.is_unequal or has_unequal_team
         sections: tuple[StageSection, ...] = ()
         if plan.unequal:
             collectives.hold(plan.sections())
@@ -191,7 +198,7 @@ def _make_builder(
             team=settings.team,
             accumulate=settings.accumulate,
             replica_transport=settings.replica_transport,
-            interruptible=settings.saves_state or plan.step_schedule.cuts_on_request,
+            interruptible=plan.is_interruptible,
             asks_early=settings.wait != "reference",
             checks_finite=settings.nan != "off" and is_elastic(settings.synchroniser),
             norm=plan.spec.norm,

@@ -23,8 +23,9 @@ from pipeline.coordination.rpc.errors import JobOver
 from pipeline.core.log import get_logger
 from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas, UserError, attempt
 from pipeline.loading.batch_assignment import BatchAssignment
-from pipeline.loading.epochs import DataPosition
+from pipeline.loading.epochs import DataPosition, Segments
 from pipeline.loading.loader import InputSupply, MicrobatchSampler, TargetSupply
+from pipeline.loading.sampler import TrainSampler
 from pipeline.report.log_format import metrics_line
 from pipeline.report.metrics_logger import run_name
 from pipeline.report.training_log import NullTrainingLog, SynchronousExchange, TrainingLog
@@ -33,9 +34,12 @@ from pipeline.train.evaluation.best_weights import BestWeights
 from pipeline.train.evaluation.callbacks import TrainerControl
 from pipeline.train.evaluation.evaluator import PredictionOutput, Shard, prefixed
 from pipeline.train.evaluation.monitor import Monitor
+from pipeline.train.loop.build_replicas import plan_segments
 from pipeline.train.loop.interrupts import Interrupts
 from pipeline.train.loop.session import Session, Vote
 from pipeline.train.loop.worker import Worker, input_ranks
+from pipeline.train.lr.scheduler import LRScheduler
+from pipeline.train.lr.user_scheduler import UserLRScheduler
 from pipeline.train.saving.stateful import Stateful
 
 logger = get_logger(__name__)
@@ -48,6 +52,9 @@ class FitLoop(Worker):
 
     @override
     def build(self) -> None:
+        self.step_schedule = self.plan.steps
+        self.batches = self.step_schedule.start  # done at the last sync point
+        self.assignment: BatchAssignment  # of the current segment
         self.job_ended = False  # whether the job has ended without this rank
         self._supplied: MicrobatchSampler | None = None  # the sampler that the data loaders follow
         self._bytes_logged: Mapping[str, float] = {}  # sent to other replicas, up to the last sync point
@@ -55,15 +62,40 @@ class FitLoop(Worker):
         self.monitor = Monitor(self.plan, self.task, self.collectives)
         self.test_output = PredictionOutput(None, None, {})
         super().build()
+        self.stage.name_of = lambda microbatch: self.assignment.name(microbatch)
         self.checkpoints.best_steps = self.monitor.best_steps
         self.session = Session(self)
-        self._is_interruptible = self.settings.saves_state or self.step_schedule.cuts_on_request
         self._interrupts = Interrupts(self.step_schedule, self.world, self.replicas, self._wants_sync_point)
+
+    @override
+    def plan_segments(self) -> tuple[Segments, TrainSampler]:
+        self.segments, self.sampler = plan_segments(self.plan, self.task, self.collectives)
+        return self.segments, self.sampler
+
+    @override
+    def build_lr_schedule(self) -> list[Stateful]:
+        self.lr_scheduler = self._make_lr_scheduler()
+        return self.lr_scheduler.stateful
+
+    def _make_lr_scheduler(self) -> LRScheduler | UserLRScheduler:
+        user_optimizer = self.stage.user_optimizer
+        add_up = self.collectives.sum_over_all
+        if user_optimizer is not None and user_optimizer.lr_factors is None:
+            return UserLRScheduler(user_optimizer, self.plan, self.task, add_up=add_up, guard=self.guard)
+        factor = 1.0
+        if user_optimizer is not None and user_optimizer.lr_factors:
+            factor = user_optimizer.lr_factors[0]
+        return LRScheduler(self.plan, self.task, pipelines=self.world.num_pipelines, add_up=add_up, first_group=factor)
+
+    @property
+    @override
+    def was_already_complete(self) -> bool:
+        return not self.segments.sync_points
 
     @contextmanager
     def interruptible(self) -> Iterator[None]:
         """Let signals, clocks and callbacks cut segments short in the body, which calls `run`. Collective."""
-        if not self._is_interruptible:
+        if not self.plan.is_interruptible:
             yield
             return
         self.session.start_clocks(self.checkpoints.snapshots)
@@ -179,7 +211,7 @@ class FitLoop(Worker):
         if validates:
             shards = self._run_validation(pipelines, index, self._may_give_up_validation())
         vote = Vote(unvalidated=shards is None)
-        if self._is_interruptible:
+        if self.plan.is_interruptible:
             vote = self.session.vote(vote)
         if shards and not vote.unvalidated:
             self._after_validation(shards)
@@ -342,7 +374,7 @@ class FitLoop(Worker):
     def _supply_data(self, assignment: BatchAssignment) -> None:
         """Start the data loaders: of the inputs on the first stage, of the targets on the last."""
         self._supplied = assignment.samples
-        train = self.task.train
+        train = self.task.training_data
         span = (assignment.samples, assignment.begin, assignment.end)
         self.hooks.is_empty = lambda microbatch: self.assignment.is_empty(microbatch)
         if self.world.stage == 0:

@@ -22,15 +22,18 @@ from pipeline.core.agreement import Fold
 from pipeline.core.host_data import is_host_data
 from pipeline.errors import Fenced, UserError
 from pipeline.hetero.slowdowns import Slowdowns
-from pipeline.loading.batch_assignment import BatchAssignment
-from pipeline.loading.epochs import START_OF_DATA, DataPosition, Segments, StepSchedule
+from pipeline.loading.batch_assignment import BatchIndexSource, SegmentBatches
+from pipeline.loading.epochs import START_OF_DATA, DataPosition, OpenSegments
 from pipeline.loading.loader import InputSupply, TargetSupply
-from pipeline.loading.sampler import ENDLESS, TrainSampler
+from pipeline.loading.sampler import TrainSampler
+from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.boundary import from_host_data, to_host_data
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.outputs import OutputRecorder
 from pipeline.replicas.collectives import Collectives
+from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
+from pipeline.replicas.static import StaticReplicas
 from pipeline.report.training_log import NullTrainingLog
 from pipeline.schedules import program as schedules
 from pipeline.schedules.validator import validate
@@ -40,7 +43,7 @@ from pipeline.train.choices.microbatches import kept_microbatches
 from pipeline.train.evaluation.evaluator import Evaluated, describe_failure
 from pipeline.train.evaluation.last_stages import transfer
 from pipeline.train.evaluation.validation import run_validation
-from pipeline.train.loop.build_replicas import plan_segments
+from pipeline.train.loop.build_replicas import plan_batches
 from pipeline.train.loop.session import Session
 from pipeline.train.loop.worker import Worker
 from pipeline.train.plan import RunPlan, Split, Task, untrimmed_size
@@ -48,29 +51,6 @@ from pipeline.transport.protocol import Tensors, Transport
 
 HOST_CHANNEL = "N"  # carries a step's weights before its gradient norm, and its loss after it
 SHARED_ELEMENTS = 4096  # of the largest tensor in an attribute that all stages get after a step
-
-
-class OpenSegments(Segments):
-    """Segments that are added as they begin; another may always follow."""
-
-    def __init__(self, step_schedule: StepSchedule) -> None:
-        super().__init__(step_schedule=step_schedule, pipelines=1, global_batches_per_epoch=ENDLESS)
-        self.sync_points = (ENDLESS,)
-        self._newest = (0, 0)
-
-    def add(self, first: int, stop: int, *, steps: int) -> None:
-        """Add the segment of the global batches [first, stop), after which the job has made `steps` steps."""
-        self.sync_points = (*self.sync_points[:-1], steps, ENDLESS)
-        self._newest = (first, stop)
-
-    @override
-    def batch_indices(self, segment: int) -> tuple[int, int]:
-        """Return the range of the newest segment, the only one that replicas ask for."""
-        return self._newest
-
-    @override
-    def checkpoints(self, segment: int) -> bool:
-        return False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,7 +96,7 @@ class PassPlan:
 class WholeBatches:
     """A `MicrobatchSampler` of an assignment's whole batches, on one stage of the pipeline."""
 
-    assignment: BatchAssignment
+    assignment: SegmentBatches
     stage: int
     count = None
 
@@ -156,15 +136,14 @@ class SteppedWorker(Worker):
         max_microbatches: of a step; random numbers are keyed by it.
     """
 
-    segments: OpenSegments
+    replicas: StaticReplicas | ElasticReplicas
+    assignment: SegmentBatches  # of the current pass
 
     def __init__(
         self, plan: RunPlan, task: Task, collectives: Collectives, transport: Transport, slowdowns: Slowdowns
     ) -> None:
-        endless = StepSchedule(batches_per_epoch=ENDLESS, epochs=1, validate_every=0)
         plan = replace(plan, decisions=plan.decisions.add(snapshot_every=None))  # the caller says when
-        plan = replace(plan, step_schedule=endless, spec=replace(plan.spec, batches_per_epoch=None))
-        plan = replace(plan, global_batch=None)  # the caller's steps show it
+        self._order: SamplerOrder | None = None  # of the last pass
         self.least_samples = task.least_samples  # while the model is still whole
         super().__init__(plan, task, collectives, transport, slowdowns)
         self.session = Session(self)
@@ -175,7 +154,7 @@ class SteppedWorker(Worker):
         self._trained = 0  # the batch of the pass at which a checkpoint continues
         self._next_microbatch = 0
         self.max_microbatches = plan.batch.max_microbatches
-        self._has_own_segment = False
+        self._own_segment: tuple[int, BatchIndexSource] | None = None
         self._is_averaged = True  # whether static replicas have the same running statistics
         self._checked_lengths = {plan.microbatches}
 
@@ -196,9 +175,13 @@ class SteppedWorker(Worker):
         self.stage.scaler.good_steps = old_stage.scaler.good_steps
 
     @override
-    def plan_segments(self) -> tuple[Segments, TrainSampler]:
-        segments, sampler = super().plan_segments()
-        return OpenSegments(segments.step_schedule), sampler
+    def plan_segments(self) -> tuple[OpenSegments, None]:
+        self.segments = OpenSegments()
+        return self.segments, None
+
+    @override
+    def sample_order(self) -> SamplerOrder | None:
+        return self._order
 
     @override
     def make_log(self) -> NullTrainingLog:
@@ -206,7 +189,10 @@ class SteppedWorker(Worker):
 
     @override
     def rate_at(self, microbatch: int) -> float:
-        return self.lr_scheduler(self.steps)
+        """Return the highest rate that the caller has set, which some synchronisers need."""
+        assert self.stage.user_optimizer is not None
+        groups = self.stage.user_optimizer.optimizer.param_groups
+        return max(float(group.get("lr") or 0.0) for group in groups)  # None in an optimiser that chooses its own
 
     @override
     def data_position(self, batches: int) -> DataPosition:
@@ -219,7 +205,7 @@ class SteppedWorker(Worker):
     def plan_pass(self, data: Split) -> PassPlan:
         """Return the next pass over `data`, which ends with the epoch or at --max-steps; needs no other rank."""
         plan = replace(self.plan, min_samples=self.least_samples, resume=ResumeState("", self.position, self.steps))
-        segments, sampler = plan_segments(plan, replace(self.task, train=data), self.collectives)
+        sampler, per_step = plan_batches(plan, replace(self.task, train=data), self.collectives)
         first = sampler.first_batch
         end = (self.position.epoch + 1) * sampler.batches_per_epoch
         # After a resume with larger batches, drop_last may leave nothing of the epoch, which is then an empty pass.
@@ -227,17 +213,21 @@ class SteppedWorker(Worker):
         if first >= end and not is_rest_dropped:  # a checkpoint from the middle of an epoch of more data
             self.position = DataPosition(self.position.epoch + 1)
             return self.plan_pass(data)
-        steps_left = max(0, (self.settings.max_steps or ENDLESS) - self.steps)
-        stop = min(end, first + steps_left * segments.pipelines)
+        stop = end
+        if self.settings.max_steps:
+            steps_left = max(0, self.settings.max_steps - self.steps)
+            stop = min(end, first + steps_left * per_step)
         even = make_synchroniser(self.settings).equal_batches
-        return PassPlan(sampler=sampler, first=first, stop=stop, end=end, per_step=segments.pipelines, even=even)
+        return PassPlan(sampler=sampler, first=first, stop=stop, end=end, per_step=per_step, even=even)
 
-    def begin_pass(self, planned: PassPlan) -> BatchAssignment:
-        """Begin a segment, and return this pipeline's batches in it."""
+    def begin_pass(self, planned: PassPlan, order: SamplerOrder | None) -> SegmentBatches:
+        """Begin a segment, and return this pipeline's batches in it. `order` is that of a user's sampler."""
+        self._order = order
         self.segments.add(planned.first, planned.stop, steps=self.steps + planned.steps)
         self.replicas.mixer.step = self.steps
         self._steps_before_pass = self.steps
-        self.assignment = replace(self.replicas.begin_segment(), plan=planned.sampler)
+        first, batch_indices = self.replicas.open_segment()
+        self.assignment = SegmentBatches(plan=planned.sampler, batch_indices=batch_indices, first=first)
         self._counted = self.assignment.first
         self._trained = self._counted
         self._is_in_pass = True
@@ -245,8 +235,8 @@ class SteppedWorker(Worker):
 
     def end_batch(self) -> None:
         """Report this pipeline's next batch as done, with or without a step; called by all its stages."""
-        if self.collectives.is_elastic:
-            self.replicas.after_update(self.assignment, self._counted * self.sampler.microbatches)
+        if isinstance(self.replicas, ElasticReplicas):
+            self.replicas.after_batch(self.assignment, self._counted)
         self._counted += 1
         self._trained = self._counted
 
@@ -275,20 +265,20 @@ class SteppedWorker(Worker):
 
     def begin_own_batches(self) -> None:
         """Before a step on the caller's own batch, give elastic replicas a segment, in which none is dispatched."""
-        if self.collectives.is_elastic and not self._has_own_segment:
+        if self.collectives.is_elastic and self._own_segment is None:
             self.segments.add(0, 0, steps=self.steps)
             self.replicas.mixer.step = self.steps
-            self._has_own_segment = True
-            self.assignment = self.replicas.begin_segment()
+            self._own_segment = self.replicas.open_segment()
 
     def end_own_batches(self) -> None:
         """End that segment, if there is one, and average the replicas' weights."""
-        if self._has_own_segment:
-            self.assignment.batch_indices.batch_index(self.assignment.first)  # learns that the segment has ended
+        if self._own_segment is not None:
+            first, batch_indices = self._own_segment
+            batch_indices.batch_index(first)  # learns that the segment has ended
             self.transport.flush()
             self.replicas.final_sync()
             self.replicas.next_segment()
-            self._has_own_segment = False
+            self._own_segment = None
 
     def average_statistics(self) -> None:
         """Give static replicas the same buffers, if there was a step since the last time."""

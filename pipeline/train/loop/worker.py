@@ -24,8 +24,7 @@ from pipeline.errors import UserError
 from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.hetero.straggler import Straggler, make_straggler, slowed
-from pipeline.loading.batch_assignment import BatchAssignment
-from pipeline.loading.epochs import DataPosition, Segments
+from pipeline.loading.epochs import DataPosition, OpenSegments, Segments
 from pipeline.loading.loader import (
     DeviceNormalisable,
     MicrobatchFeed,
@@ -34,6 +33,7 @@ from pipeline.loading.loader import (
 )
 from pipeline.loading.loader_tuning import LoadingMonitor, default_loader_workers
 from pipeline.loading.sampler import TrainSampler, ValidationSampler
+from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.min_batch_size import has_batch_norm
 from pipeline.replicas.collectives import Collectives
 from pipeline.report.live_stats import LiveStats
@@ -53,10 +53,8 @@ from pipeline.train.checks.precision import check_16_bit_updates
 from pipeline.train.checks.sections import check_sections
 from pipeline.train.evaluation.evaluator import Evaluator
 from pipeline.train.evaluation.validation import run_interruptible_validation, run_validation, validation_hooks
-from pipeline.train.loop.build_replicas import make_sync_components, plan_segments
-from pipeline.train.lr.scheduler import LRScheduler
-from pipeline.train.lr.user_scheduler import UserLRScheduler
-from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Split, Task, is_stream
+from pipeline.train.loop.build_replicas import make_sync_components
+from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Split, Task, is_stream, sampler_order
 from pipeline.train.saving.checkpoint_manager import CheckpointManager
 from pipeline.train.saving.stateful import (
     LaggedNormState,
@@ -91,13 +89,10 @@ class Worker(ABC):
         self.collectives = collectives
         self.transport = transport
         self.world = collectives.world
-        self.step_schedule = plan.step_schedule
         self.world.last_worker = plan.spec.last_worker
-        self.batches = plan.step_schedule.start  # done at the last sync point
         self.samples = 0  # trained by this pipeline
         self.seconds = 0.0  # spent on training them
         self.guard = RLock()  # held while the weights change, and while they are copied
-        self.assignment: BatchAssignment  # of the current segment
         self._counted = 0  # batches that `samples` includes
         self._intervals: list[tuple[float, float]] = []  # start and end of each segment
         actions = TRACED_ACTIONS if self.settings.trace else 0
@@ -131,6 +126,10 @@ class Worker(ABC):
         """Return where in the data a checkpoint after `batches` continues."""
 
     @abstractmethod
+    def plan_segments(self) -> tuple[Segments, TrainSampler] | tuple[OpenSegments, None]:
+        """Make and return the segments of the run, with the sampler of its data if those are known in advance."""
+
+    @abstractmethod
     def make_log(self) -> TrainingLog | NullTrainingLog:
         """Return the log of the rank that computes the loss."""
 
@@ -142,9 +141,13 @@ class Worker(ABC):
         """Return what the loop adds to the state of checkpoints and replicas."""
         return []
 
-    def plan_segments(self) -> tuple[Segments, TrainSampler]:
-        """Return the segments of the run, and the sampler that divides the data into them."""
-        return plan_segments(self.plan, self.task, self.collectives)
+    def build_lr_schedule(self) -> list[Stateful]:
+        """Build the learning rate's schedule for the new stage, if the loop has one, and return its state."""
+        return []
+
+    def sample_order(self) -> SamplerOrder | None:
+        """Return the order that a user's sampler draws, for checkpoints."""
+        return sampler_order(self.task.train)
 
     # --- what both loops do
 
@@ -212,7 +215,7 @@ class Worker(ABC):
     @property
     def was_already_complete(self) -> bool:
         """Whether the resumed run had no step left."""
-        return not self.segments.sync_points
+        return False
 
     def status(self) -> dict[str, Any]:
         """Return this rank's live status, for `heturun top` and hang reports; safe to call from any thread."""
@@ -272,15 +275,14 @@ class Worker(ABC):
         if world.num_pipelines > 1 and (plan.unequal or not collectives.is_elastic):
             held_sections = plan.sections().held_by(world.pipeline, world.stage)
             check_sections(split_stage(self.stage, held_sections), collectives)
-        self.stage.name_of = lambda microbatch: self.assignment.name(microbatch)
-        self.segments, self.sampler = self.plan_segments()
+        segments, sampler = self.plan_segments()
         components = make_sync_components(
             plan,
             collectives,
             self.stage,
             self.transport,
-            segments=self.segments,
-            sampler=self.sampler,
+            segments=segments,
+            sampler=sampler,
             guard=self.guard,
             on_consensus_distance=lambda update, distance: self.log.consensus(update, distance),
             on_rejoin=lambda: self.log.joined(),
@@ -289,7 +291,7 @@ class Worker(ABC):
         )
         self.replicas = components.replicas
         self._health = components.health
-        self.lr_scheduler = self._make_lr_scheduler()
+        schedule_states = self.build_lr_schedule()
         self.cuda_timer = self._make_cuda_timer()
         self._end_step = self.recorder.end_step if self.cuda_timer is None else self.cuda_timer.end_step
         self.hooks = Hooks(
@@ -306,7 +308,7 @@ class Worker(ABC):
         self.stage.origins.init = self.settings.init
         self.stage.origins.self_contained = self.settings.self_contained
         states = States(
-            [*_stage_states(self.stage), *norms, *self.lr_scheduler.stateful, *components.stateful, *self.own_states()]
+            [*_stage_states(self.stage), *norms, *schedule_states, *components.stateful, *self.own_states()]
         )
         self._divergence = DivergenceCheck(self.stage)
         self.states = states
@@ -326,6 +328,7 @@ class Worker(ABC):
             log=self.log,
             guard=self.guard,
             data_position=self.data_position,
+            order=self.sample_order(),
             divergence=self._divergence,
         )
 
@@ -368,16 +371,6 @@ class Worker(ABC):
                 f"{settings.synchroniser} would train apart; choose another synchroniser"
             )
         return stage
-
-    def _make_lr_scheduler(self) -> LRScheduler | UserLRScheduler:
-        user_optimizer = self.stage.user_optimizer
-        add_up = self.collectives.sum_over_all
-        if user_optimizer is not None and user_optimizer.lr_factors is None:
-            return UserLRScheduler(user_optimizer, self.plan, self.task, add_up=add_up, guard=self.guard)
-        factor = 1.0
-        if user_optimizer is not None and user_optimizer.lr_factors:
-            factor = user_optimizer.lr_factors[0]
-        return LRScheduler(self.plan, self.task, pipelines=self.world.num_pipelines, add_up=add_up, first_group=factor)
 
     def _make_cuda_timer(self) -> CudaTimer | None:
         if self.world.device.type != "cuda":
@@ -457,6 +450,8 @@ def input_ranks(world: World) -> list[int]:
 
 def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World, *, elastic: bool) -> int:
     """Return the number of processes that read this rank's inputs: `given` (--workers), else the default."""
+    if task.train is None:
+        return given or 0
     if is_stream(task.train):  # each process would read all of it, and many streams shard themselves by process
         return 0
     if given is not None:
@@ -466,5 +461,5 @@ def loader_workers(given: int | None, plan: RunPlan, task: Task, world: World, *
         decodes=task.imagenet_style,
         augments=isinstance(task.train.inputs, DeviceNormalisable),
         spare_cores=(threads_per_worker(1) - world.local_size) // max(1, len(input_ranks(world))),
-        elastic_microbatches=plan.step_schedule.batches_per_epoch * plan.microbatches if elastic else None,
+        elastic_microbatches=plan.steps.batches_per_epoch * plan.microbatches if elastic else None,
     )

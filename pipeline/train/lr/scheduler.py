@@ -40,14 +40,14 @@ class LRScheduler:
     ) -> None:
         self._first_group = first_group
         self._settings = plan.settings
-        self._step_schedule = plan.step_schedule
+        self._step_schedule = plan.steps
         self._means = task.criterion.means
         self._add_up = add_up
-        steps = plan.step_schedule.total_updates - plan.step_schedule.shift
+        steps = plan.steps.total_updates - plan.steps.shift
         self._schedule = make_learning_rate(
             with_scaled_lr(plan.settings, pipelines=pipelines),
-            updates_per_epoch=plan.step_schedule.updates_per_epoch,
-            batches_per_epoch=plan.step_schedule.batches_per_epoch,
+            updates_per_epoch=plan.steps.updates_per_epoch,
+            batches_per_epoch=plan.steps.batches_per_epoch,
             imagenet_style=task.imagenet_style,
             length=steps if plan.settings.steps_set_length else None,
         )

@@ -80,7 +80,7 @@ class UserLRScheduler(ValuesOnly):
     ) -> None:
         self._optimizer = bound.optimizer
         self._scheduler = bound.scheduler
-        self._step_schedule = plan.step_schedule
+        self._step_schedule = plan.steps
         self._means = task.criterion.means
         self._add_up = add_up
         self._guard = guard
@@ -88,11 +88,11 @@ class UserLRScheduler(ValuesOnly):
         self._steps = 0  # that the scheduler has made
         self._progress = Pace()
         self._rates: dict[int, float] = {}
-        schedule = plan.step_schedule
+        schedule = plan.steps
         stored = {} if plan.resume is None else plan.resume.settings
         self._length = [schedule.updates_per_epoch, schedule.epochs, schedule.max_updates]
         self._stored_length = [stored.get("epochs"), stored.get("max_steps")]  # for checkpoints that record no other
-        self._is_endless = task.train.size == ENDLESS
+        self._is_endless = task.training_data.size == ENDLESS
         self._has_reported = False
         self._is_new = all(getattr(part, "last_epoch", 0) <= 0 for part in _nested(self._scheduler))
 
@@ -103,7 +103,7 @@ class UserLRScheduler(ValuesOnly):
         self._as_built = (encode(self._scheduler), encode(group_options))
 
         self.stateful: list[Stateful] = [] if self._scheduler is None else [self]
-        if isinstance(self._scheduler, ReduceLROnPlateau) and not plan.step_schedule.validate_every:
+        if isinstance(self._scheduler, ReduceLROnPlateau) and not plan.steps.validate_every:
             raise UserError("ReduceLROnPlateau follows the validation loss, and this run has none; give val=")
 
     def __call__(self, update: int) -> float:

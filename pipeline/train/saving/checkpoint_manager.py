@@ -37,6 +37,7 @@ from pipeline.core.log import get_logger
 from pipeline.core.startup import startup_phase
 from pipeline.errors import UserError, attempt
 from pipeline.loading.epochs import DataPosition
+from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.layered import owner_of
 from pipeline.models.origins import BASE
 from pipeline.replan.snapshots import Contents, Snapshots
@@ -48,7 +49,7 @@ from pipeline.settings import Settings
 from pipeline.stage.stage import Stage
 from pipeline.train.checks.data import StoredFingerprint, check_resumed_data, note_trained_data, stored_fingerprint
 from pipeline.train.checks.output_paths import rescue_weights
-from pipeline.train.plan import RunPlan, Task, batching_of, sampler_order, untrimmed_size
+from pipeline.train.plan import RunPlan, Task, batching_of, untrimmed_size
 from pipeline.train.saving.gather import gather_weights, run_on_main_pipeline
 from pipeline.train.saving.stateful import States, WeightsState, kind_of
 from pipeline.train.saving.stream_state import stream_bookmark
@@ -118,12 +119,12 @@ def _find(
     if task is None:
         resume = find_resume_state(path, settings, samples=None)
     else:
-        samples = untrimmed_size(task.train)
+        samples = untrimmed_size(task.training_data)
         batching = batching_of(settings, task)
         resume = find_resume_state(path, settings, samples=samples, pipelines=pipelines, batching=batching)
         values = dcp.read_values(resume.folder)
         if values.get("samples", samples) != samples:  # up to 0.2.0, it covered only what drop_last had left
-            fingerprint = stored_fingerprint(task.train, values["samples"])
+            fingerprint = stored_fingerprint(task.training_data, values["samples"])
         if all(resume.settings.get(name) == getattr(settings, name) for name in ("image_size", "vocab")):
             run = run_of(Path(resume.folder))
             check_resumed_data(values.get("fingerprint"), fingerprint, directory=resume.folder, run=run)
@@ -144,6 +145,7 @@ class CheckpointManager:
     Args:
         guard: held while the weights change.
         data_position: batches done -> position in the data.
+        order: that of a user's sampler.
 
     Attributes:
         unvalidated: whether a signal interrupted the validation that precedes the checkpoint last loaded or saved.
@@ -163,6 +165,7 @@ class CheckpointManager:
         log: TrainingLog | NullTrainingLog,
         guard: AbstractContextManager[Any],
         data_position: Callable[[int], DataPosition],
+        order: SamplerOrder | None,
         divergence: DivergenceCheck,
     ) -> None:
         self._plan = plan
@@ -176,6 +179,7 @@ class CheckpointManager:
         self._log = log
         self._guard = guard
         self._data_position = data_position
+        self._order = order
         self._divergence = divergence
         self._invariants = resume_invariants(plan.settings)  # read now: the files that it needs may go away
         self._config = transformers_config(task.model, plan.settings)  # likewise
@@ -277,7 +281,8 @@ class CheckpointManager:
         from pipeline.checkpointing import dcp
 
         schedule = self._plan.step_schedule
-        trains = not self._settings.evaluate and schedule.start < schedule.total_batches
+        is_complete = schedule is not None and schedule.start >= schedule.total_batches
+        trains = not self._settings.evaluate and not is_complete
         if shapes and trains and isinstance(self._replicas, StaticReplicas):
             live = {UNAVERAGED + name: tensor for name, tensor in self._stage.model_state().items()}
             rows = {name: torch.empty(shapes[name], dtype=live[name].dtype) for name in shapes if name in live}
@@ -331,9 +336,7 @@ class CheckpointManager:
         with self._deferring_failure(batches):
             self._announce(self._store.collect(wait=True))
         self.unvalidated = unvalidated
-        background = (
-            not stopping and batches < self._plan.step_schedule.total_batches and self._task.make_writer is None
-        )
+        background = not stopping and not self._plan.ends_after(batches) and self._task.make_writer is None
         self._save_replica(batches, background=background)
         self._save_shared(batches, background=background, last=stopping)
 
@@ -367,7 +370,7 @@ class CheckpointManager:
 
     def _deferring_failure(self, batches: int) -> AbstractContextManager[None]:
         """At the end of the run, leave a failed write to `rescue` and `raise_if_failed`, which save the weights."""
-        if batches >= self._plan.step_schedule.total_batches:
+        if self._plan.ends_after(batches):
             return suppress(UserError)
         return nullcontext()
 
@@ -397,12 +400,12 @@ class CheckpointManager:
     def call_epoch_hook(self, batches: int) -> None:
         """Pass the weights to `Task.on_epoch_end` on the writer pipeline, at the end of an epoch."""
         on_epoch_end = self._task.on_epoch_end
-        epochs = batches // self._plan.step_schedule.batches_per_epoch
+        epochs = batches // self._plan.steps.batches_per_epoch
         if on_epoch_end is not None:
             self._run_on_writer(batches, lambda: on_epoch_end(epochs, self._stage.model_state()))
 
     def _run_on_writer(self, batches: int, write: Callable[[], None], *, last: bool = False) -> None:
-        self._replicas.run_on_writer(write, last=last or batches >= self._plan.step_schedule.total_batches)
+        self._replicas.run_on_writer(write, last=last or self._plan.ends_after(batches))
 
     def _save_replica(self, batches: int, *, background: bool) -> None:
         kinds = self._replicas.per_replica_kinds
@@ -410,7 +413,7 @@ class CheckpointManager:
             return
         with self._replicas.local_weights():
             self._store.save_replica(
-                self._plan.step_schedule.updates_after(batches),
+                self._plan.updates_after(batches),
                 tensors={
                     name: tensor for name, tensor in self._states.tensors().items() if kind_of(name).startswith(kinds)
                 },
@@ -428,11 +431,16 @@ class CheckpointManager:
                 self._store.failure = ""  # another pipeline has written a newer checkpoint, or reports its own failure
 
     def _contents(self, batches: int, log_state: dict[str, Any] | None) -> Contents:
-        updates = self._plan.step_schedule.updates_after(batches)
+        updates = self._plan.updates_after(batches)
         world = self._world
         position = self._data_position(batches)
         model = self._task.model
-        order = sampler_order(self._task.train)
+        order = self._order
+        samples = None  # a caller's loop may change its data at any time
+        if order is not None:
+            samples = order.untrimmed_size
+        elif self._task.train is not None:
+            samples = self._task.train.size
         values: dict[str, Any] = {"position": position._asdict()}
         if order is not None and position.samples:
             values["order"] = order.stored(position.epoch)
@@ -443,7 +451,7 @@ class CheckpointManager:
             "states": self._states.values(),
             "settings": self._settings.to_values() | {"init": self._stage.origins.source},
             "same": self._invariants,
-            "samples": untrimmed_size(self._task.train),
+            "samples": samples,
             "global_batch": self._plan.global_batch,
             "fingerprint": self._plan.fingerprint,
             "stream": stream_bookmark(self._task.train, position),

@@ -28,7 +28,7 @@ SLICE_S = 1.0
 LOG_EVERY_S = 30.0
 
 
-def stream_bookmark(train: Split, position: DataPosition) -> Any:
+def stream_bookmark(train: Split | None, position: DataPosition) -> Any:
     """Return the stream's last bookmark before `position` as JSON; None if it has none that can be stored."""
     reader: StreamReader | None = getattr(train, "reader", None)
     if not isinstance(reader, StreamReader):
@@ -58,7 +58,7 @@ def position_stream(plan: RunPlan, task: Task, collectives: Collectives) -> None
         return
     if plan.settings.saves_state and world.stage == 0:
         reader.keep_bookmarks()
-    resumes_training = plan.resume is not None and plan.step_schedule.start < plan.step_schedule.total_batches
+    resumes_training = plan.resume is not None and plan.steps.start < plan.steps.total_batches
     if not (resumes_training or collectives.joined_late):
         return
     reads_targets = task.criterion.uneven or not isinstance(task.criterion, WeightedMean)
