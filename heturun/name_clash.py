@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 import sys
+from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 
 
-def exit_if_library_is_hidden() -> None:
-    """Print one line and exit with status 2 if `import pipeline` would give something other than heturun's library."""
-    spec = find_spec("pipeline")
+def exit_if_library_is_hidden(directory: str | None = None) -> None:
+    """Print one line and exit with status 2 if `import pipeline` would give something other than heturun's library.
+
+    Args:
+        directory: look only there, since the library has been imported before it was added to `sys.path`.
+    """
+    if directory is None:
+        spec = find_spec("pipeline")
+    else:
+        spec = PathFinder.find_spec("pipeline", [directory])
     if spec is None or spec.origin is None:
         return
     path = Path(spec.origin)

@@ -14,12 +14,12 @@ from dataclasses import replace
 from math import inf
 from pathlib import Path
 
-from heturun.commands.parser import subcommand_parser
+from heturun.commands.parser import add_trainer_option, subcommand_parser, worker_command
 from heturun.commands.run import working_directory
 from heturun.launch.cluster_config import this_machine
 from heturun.launch.hosts import num_gpus
 from heturun.launch.process_plan import common_environment
-from heturun.launch.script_options import ScriptOptions, without_layout_flags
+from heturun.launch.script_options import ScriptOptions, with_early_import, without_layout_flags
 from heturun.replan.host.assignment import HostConfig
 from heturun.replan.host.keys import read_key
 from heturun.replan.host.service import WAIT_S, HostService, ServiceOptions
@@ -55,6 +55,7 @@ def parser() -> Parser:
         metavar="S",
         help=f"seconds to wait for a launcher, at the start and after losing one (default: {WAIT_S:g})",
     )
+    add_trainer_option(result)
     return result
 
 
@@ -105,12 +106,13 @@ def _check(options: Namespace, unknown: Sequence[str], command: Sequence[str]) -
 
 def _config(options: Namespace, given: Sequence[str]) -> HostConfig:
     """Return what this host runs, with the variables that a launcher would set, and what it offers."""
-    command, moved = without_layout_flags([word for word in given if word != "--replan"])
+    command = worker_command(options, [word for word in given if word != "--replan"])
+    command, moved = without_layout_flags(with_early_import(command))
     own = {USER_ARGS: shlex.join([*arguments_in(os.environ, USER_ARGS), *moved])} if moved else {}
     cluster, own_bin = this_machine(workers=1, servers=0), os.path.dirname(sys.executable)
     env = common_environment(os.environ, cluster=cluster, given=own, timeout_s=None, own_bin=own_bin)
-    if shutil.which(command[0], path=env["PATH"]) is None:
-        raise UserError(f"cannot start {command[0]!r}: no such program; give it as you would to the launcher")
+    if shutil.which(given[0], path=env["PATH"]) is None:
+        raise UserError(f"cannot start {given[0]!r}: no such program; give it as you would to the launcher")
     gpus = 0 if ScriptOptions.parse(command, env).device == "cpu" else num_gpus(os.environ)
     workers = options.workers or gpus or 1
     if gpus and workers > gpus:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace, RawDescriptionHelpFormatter
 from collections.abc import Sequence
 from pathlib import Path
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST, check_limit
 from pipeline.core.options.argparser import Parser
+from pipeline.core.python_command import with_trainer_entry
 from pipeline.core.training_script import TrainingScript, explain_unrecognised, find_training_script
 from pipeline.errors import UserError
 
@@ -22,6 +24,20 @@ def subcommand_parser(name: str, *, usage: str, about: str | None, epilog: str) 
         prog=f"heturun {name}", usage=usage, description=about, epilog=epilog, allow_abbrev=False,
         formatter_class=RawDescriptionHelpFormatter,
     )  # fmt: skip
+
+
+def add_trainer_option(parser: Parser) -> None:
+    parser.add_argument(
+        "--trainer", action="store_true", help="COMMAND is an unchanged transformers or TRL program: adapt its Trainers"
+    )
+
+
+def worker_command(options: Namespace, command: Sequence[str]) -> list[str]:
+    """Return the command that a worker runs for the one that was typed, which differs under --trainer."""
+    if not options.trainer:
+        return list(command)
+    in_image = getattr(options, "print", None) == "k8s"  # other hosts have this Python at the same path
+    return with_trainer_entry(command, python="python3" if in_image else sys.executable)
 
 
 def without_dashes(command: Sequence[str]) -> Sequence[str]:

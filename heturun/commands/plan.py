@@ -8,12 +8,18 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from heturun.commands.parser import cluster_from_options, require_training_script, subcommand_parser, without_dashes
+from heturun.commands.parser import (
+    add_trainer_option,
+    cluster_from_options,
+    require_training_script,
+    subcommand_parser,
+    without_dashes,
+    worker_command,
+)
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import USER_ARGS
 from pipeline.core.registry import RegistryEntry, load
 from pipeline.core.startup import pause_gc
-from pipeline.core.training_script import read_api_call
 from pipeline.errors import UserError
 from pipeline.sync.registry import ALLREDUCE
 
@@ -47,15 +53,21 @@ def main(argv: Sequence[str]) -> int:
         help="output of heturun profile; repeatable (default: the command's --profile)",
     )
     add("--out", type=Path, default=OUT, metavar="FILE.py", help=f"output file for the layouts (default: {OUT})")
+    add_trainer_option(parser)
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="the training command, with its options")
     options = parser.parse_args(argv)
     cluster = cluster_from_options(options)
     if cluster is None:
         raise UserError("no hosts given; use -c FILE.yml, or -w N for N workers on this machine")
-    command = without_dashes(options.command)
+    typed = without_dashes(options.command)
+    command = worker_command(options, typed)
     report, best, variables = planned_command(cluster, command, profiles=options.profile, out=options.out)
     where = ["-c", str(options.config)] if options.config else ["-w", str(options.workers)]
     where += [word for variable in variables for word in ("--env", variable)]
+    if options.trainer:  # show the program as it was typed
+        arguments_at = require_training_script(command, to="plan").position + 1
+        inserted = len(command) - len(typed)
+        best = ["--trainer", *typed[: arguments_at - inserted], *best[arguments_at:]]
     print(f"{report}\n\n    {shlex.join(['heturun', *where, *best])}")
     return 0
 
@@ -83,7 +95,7 @@ def planned_command(
         flags += ["--sync", ALLREDUCE]
     pause_gc()  # while torch is imported; parsing the script's arguments resumes it
     report, arguments = load(PLANNER)(
-        script.path,
+        script,
         flags,
         available_devices(cluster),
         profiles=profiles,
@@ -96,7 +108,7 @@ def planned_command(
             [*without_layout_flags(command)[0], *without_layout_flags([*command[: at + 1], *arguments])[1]],
             [],
         )
-    if FIT in script.tasks and not read_api_call(script.path).reads_command_line:
+    if FIT in script.tasks and not script.api_call().reads_command_line:
         return report, list(command), [f"{USER_ARGS}={shlex.join(arguments)}"]
     return report, [*command[: at + 1], *arguments], []
 

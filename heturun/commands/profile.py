@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from heturun.commands import run
-from heturun.commands.parser import subcommand_parser
+from heturun.commands.parser import add_trainer_option, subcommand_parser, worker_command
 from pipeline.errors import UserError
 
 USAGE = "heturun profile [-c FILE.yml | -w N] [--out FILE] [options] -- COMMAND..."
@@ -28,9 +28,10 @@ def main(argv: Sequence[str]) -> int:
     parser = subcommand_parser("profile", usage=USAGE, about=__doc__, epilog=EPILOG)
     out = Path("out/profile.json")
     parser.add_argument("--out", type=Path, default=out, metavar="FILE", help=f"output file (default: {out})")
+    add_trainer_option(parser)
     end = argv.index("--") if "--" in argv else len(argv)
     options, launcher = parser.parse_known_args(argv[:end])
-    command = argv[end + 1 :]
+    command = worker_command(options, argv[end + 1 :])
     if not command:
         raise UserError("nothing to measure; put the command after --, as in -- python3 train_resnet.py")
     from heturun.launch.script_options import with_added_flags

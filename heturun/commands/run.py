@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from heturun.commands import COMMANDS
+from heturun.commands.parser import add_trainer_option, without_dashes, worker_command
 from pipeline.cluster.slurm_env import in_job, step_tasks
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.core.config.output import GRACE_VARIABLE
@@ -37,6 +38,7 @@ REPLAN_OPTIONS = ("--replan-after", "--wait-for-hosts", "--listen", "--key-file"
 REPLAN_SWITCHES = ("--replan", "--start-afresh")
 EPILOG = """examples:
   heturun -w 4 python3 train.py                        four processes on this machine
+  heturun -w 2 --trainer trl sft --config sft.yaml --placement 2x1
   heturun -c config/w0_w1.yml python3 train_resnet.py --placement pipe_4_4 --dataset imagenet --data DIR
   heturun -c config/w0_w1.yml --dry-run python3 train_resnet.py --dataset synthetic
   heturun python3 train_resnet.py --dataset digits     in a Slurm job: on its nodes and GPUs
@@ -62,6 +64,7 @@ def parser() -> Parser:
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="the command to run, with its own options")
     add("-w", "--workers", type=int, metavar="N", help="run N workers on this machine")
     add("-c", "--config", type=Path, metavar="FILE.yml", help="run on the hosts of this cluster file")
+    add_trainer_option(result)
     add("--dry-run", action="store_true", help="print the processes and their memory estimate; start nothing")
     add("--log-dir", type=Path, metavar="DIR", help="also write each rank's output to a file in DIR")
     add("--env", action="append", default=[], metavar="NAME[=VALUE]", help="set or forward a variable; repeatable")
@@ -177,15 +180,20 @@ def _print_manifest(options: argparse.Namespace, plan: ProcessPlan) -> None:
 
 def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
     """Parse a command line and plan its processes; raise `UserError` if that is not possible."""
+    from heturun.launch.script_options import with_early_import
+
     options = parser().parse_args(argv)
-    options = parser().parse_args(_with_replan_options_first(argv, options.command))
+    own_arguments = argv[: len(argv) - len(options.command)]
+    command = with_early_import(worker_command(options, without_dashes(options.command)))
+    options = parser().parse_args(_with_replan_options_first([*own_arguments, "--", *command], command))
+    options.command = list(without_dashes(options.command))
     _check(options)
     _check_replan(options)
     if options.grace is not None:
         options.env = [*options.env, f"HETURUN_GRACE={options.grace:g}"]
     switches = {REQUIRE_ENCRYPTION: options.require_encryption, NO_ENCRYPTION: options.no_encryption}
     options.env = [*options.env, *(f"{name}=1" for name, given in switches.items() if given)]
-    command = [word for i, word in enumerate(options.command) if i or word != "--"]
+    command = options.command
     allocation = _allocation(options)
     script_options = _script_options(options, command)
     is_auto = script_options.placement == "auto"
@@ -214,12 +222,12 @@ def planned(argv: Sequence[str]) -> tuple[argparse.Namespace, ProcessPlan]:
 
 def _with_replan_options_first(argv: Sequence[str], command: Sequence[str]) -> list[str]:
     """Move --replan and its options from a training script's flags to the launcher's, unless they are the script's."""
-    from pipeline.core.training_script import declared_flags, find_training_script
+    from pipeline.core.training_script import find_training_script
 
     script = find_training_script(command, Path()) if "--replan" in {*argv} else None
     if script is None:
         return list(argv)
-    names = {*REPLAN_SWITCHES, *REPLAN_OPTIONS} - declared_flags(script.path)
+    names = {*REPLAN_SWITCHES, *REPLAN_OPTIONS} - script.own_flags()
     moved, kept, words = list[str](), list(command[: script.position + 1]), iter(command[script.position + 1 :])
     for word in words:
         (moved if word.partition("=")[0] in names else kept).append(word)
@@ -438,8 +446,10 @@ def _check(options: argparse.Namespace) -> None:
             raise UserError(
                 f"--{name.replace('_', '-')} has an effect only with --print k8s; add that, or leave it out"
             )
-    if options.command in ([], ["--"]):
+    if not options.command:
         raise UserError("nothing to run; put the command after the options, e.g. python3 train_resnet.py")
+    if options.trainer and options.launcher == "threads":
+        raise UserError("--launcher threads runs the program once, but every worker needs its Trainer; leave it out")
     _check_listen(options)
 
 

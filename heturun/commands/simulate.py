@@ -8,7 +8,14 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from heturun.commands.parser import cluster_from_options, require_training_script, subcommand_parser, without_dashes
+from heturun.commands.parser import (
+    add_trainer_option,
+    cluster_from_options,
+    require_training_script,
+    subcommand_parser,
+    without_dashes,
+    worker_command,
+)
 from heturun.commands.plan import available_devices
 from heturun.commands.run import local_hosts, resolve_layout
 from pipeline.core.limits import MAX_WORKERS
@@ -33,9 +40,10 @@ def main(argv: Sequence[str]) -> int:
     add("--profile", type=Path, metavar="FILE", help="output of heturun profile (default: the command's)")
     add("--json", action="store_true", help="print the full prediction as JSON")
     add("--plot", type=Path, metavar="FILE.png", help="plot each synchroniser's scaling to 1,024 pipelines instead")
+    add_trainer_option(parser)
     add("command", nargs=argparse.REMAINDER, metavar="COMMAND...", help="the training command, with its options")
     options = parser.parse_args(argv)
-    command = without_dashes(options.command)
+    command = worker_command(options, without_dashes(options.command))
     print(_predicted(options, command))
     return 0
 
@@ -62,7 +70,7 @@ def _predicted(options: argparse.Namespace, command: Sequence[str]) -> str:
         servers = [node.host for node in cluster.nodes for _ in range(node.servers)]
     pause_gc()  # while torch is imported; parsing the script's arguments resumes it
     predicted: str = load(SIMULATOR)(
-        script.path, flags, placement, servers=servers, profile=options.profile,
+        script, flags, placement, servers=servers, profile=options.profile,
         as_json=options.json, plot=options.plot, offers=() if cluster is None else available_devices(cluster),
     )  # fmt: skip
     return predicted

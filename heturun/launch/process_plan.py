@@ -365,7 +365,7 @@ def _script(command: Sequence[str], directory: Path) -> Path | None:
     """Return the Python script that a command runs: its training script, else the first .py file that it names."""
     script = find_training_script(command, directory)
     if script is not None:
-        return script.path
+        return None if script.is_installed else script.path
     return next((directory / word for word in command if word.endswith(".py") and (directory / word).is_file()), None)
 
 

@@ -18,8 +18,14 @@ from pathlib import Path
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import ADDED_ARGS, USER_ARGS, arguments_in
 from pipeline.core.options.flags import option
+from pipeline.core.python_command import with_preload_entry
 from pipeline.core.registry import RegistryEntry, load
-from pipeline.core.training_script import ApiCall, TrainingScript, declared_flags, find_training_script, read_api_call
+from pipeline.core.training_script import (
+    ApiCall,
+    TrainingScript,
+    find_training_script,
+    imports_heturun_late,
+)
 from pipeline.errors import UserError
 from pipeline.sync.registry import STORE_OPTIONS, SWITCHES, chosen
 
@@ -139,12 +145,20 @@ def uses_api(command: Sequence[str], directory: Path = Path()) -> bool:
     return script is not None and FIT in script.tasks
 
 
+def with_early_import(command: Sequence[str]) -> list[str]:
+    """Return a command that imports heturun first, if its script would do so too late; see `heturun.preload`."""
+    script = find_training_script(command, Path())
+    if script is None or not imports_heturun_late(script):
+        return list(command)
+    return with_preload_entry(command)
+
+
 def without_layout_flags(command: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return a Trainer script's command without heturun's flags, and those flags. Any other command keeps all."""
     script = find_training_script(command, Path())
     if script is None or not script.uses_trainer:
         return list(command), []
-    taken, kept = load(SPLIT_FLAGS)(command[script.position + 1 :], declared_flags(script.path))
+    taken, kept = load(SPLIT_FLAGS)(command[script.position + 1 :], script.own_flags())
     return [*command[: script.position + 1], *kept], taken
 
 
@@ -168,7 +182,7 @@ def script_flags(script: TrainingScript, command: Sequence[str]) -> list[str]:
             if value is not None:
                 sizes += [flag, value]
         return [*sizes, *arguments_in(os.environ, USER_ARGS), *without_layout_flags(command)[1]]
-    call = read_api_call(script.path)
+    call = script.api_call()
     flags = [*arguments_in(os.environ, USER_ARGS), *(given if call.reads_command_line else ())]
     named = {word.partition("=")[0] for word in flags}
     for name in call.unknown:

@@ -20,7 +20,7 @@ from pipeline.analysis.slow_links import has_chosen_sync, slow_link_proposals
 from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, input_bytes, stage_seconds
 from pipeline.core.options.flags import option
 from pipeline.core.plugins import is_plugin
-from pipeline.core.training_script import find_training_script
+from pipeline.core.training_script import TrainingScript, as_training_script
 from pipeline.errors import UserError, attempt
 from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import Conditions, Profile, read_profile_file
@@ -62,7 +62,7 @@ REPLACED = ("--placement", "--partition", "--pipeline", "--microbatches", "--pro
 
 
 def propose(
-    script: str | Path,
+    script: str | Path | TrainingScript,
     argv: Sequence[str],
     offers: Sequence[AvailableDevice],
     *,
@@ -127,14 +127,15 @@ def _profiles(settings: Settings, given: Sequence[Path]) -> list[Profile]:
     return [read_profile_file(path) for path in paths]
 
 
-def _usable(strategies: tuple[Strategy, ...], script: str | Path, *, threads: bool) -> tuple[Strategy, ...]:
+def _usable(
+    strategies: tuple[Strategy, ...], script: str | Path | TrainingScript, *, threads: bool
+) -> tuple[Strategy, ...]:
     """Return the strategies that a script can run: Trainer needs the loss of every step, on all pipelines at once."""
     if threads:
         strategies = tuple(
             replace(each, allows_unequal=False) if each.synchroniser == "allreduce" else each for each in strategies
         )
-    found = find_training_script([str(script)], Path())
-    if found is None or not found.uses_trainer:
+    if not as_training_script(script).uses_trainer:
         return strategies
     in_step = (each for each in strategies if each.synchroniser in FOR_TRAINER)
     if usable := tuple(each for each in in_step if each.definition.flushes):

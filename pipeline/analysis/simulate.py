@@ -27,7 +27,7 @@ from pipeline.core.log import muted
 from pipeline.core.plugins import is_plugin
 from pipeline.core.sections import Sections, are_unequal
 from pipeline.core.startup import resume_gc
-from pipeline.core.training_script import read_api_call, script_task
+from pipeline.core.training_script import TrainingScript, as_training_script, script_task
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
 from pipeline.hetero.slowdowns import Slowdowns, check_places
@@ -60,7 +60,7 @@ STEPS = 100  # simulated updates, unless --max-steps is given
 
 
 def simulate(
-    script: str | Path,
+    script: str | Path | TrainingScript,
     argv: Sequence[str],
     placement: Placement,
     *,
@@ -132,7 +132,7 @@ def _progress(text: str) -> None:
         print(f"\r{text:60}\r", end="", file=sys.stderr, flush=True)
 
 
-def settings_of(script: str | Path, argv: Sequence[str], *, profile: Path | None = None) -> Settings:
+def settings_of(script: str | Path | TrainingScript, argv: Sequence[str], *, profile: Path | None = None) -> Settings:
     """Return the settings that a training script would parse from `argv`; the script is read but not run.
 
     If it computes its batch size, that is taken from `profile`, or else from the command's.
@@ -142,7 +142,7 @@ def settings_of(script: str | Path, argv: Sequence[str], *, profile: Path | None
         return {"resnet": parse_resnet, "bert": parse_bert}[task](argv)
     resume_gc()
     parser = GivenOptionsParser()
-    call = read_api_call(Path(script))
+    call = as_training_script(script).api_call()
     given = vars(parser.parse_known_args(argv)[0]) if call.has_own_flags else parser.given(argv)
     path = profile or given.get("profile")
     if path and "batch_size" not in given and {"batch_size", "**"} & set(call.unknown):

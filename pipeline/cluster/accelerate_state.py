@@ -7,35 +7,34 @@ itself. So in a worker, and nowhere else, the state is made that of a single pro
 
 from __future__ import annotations
 
-import json
 import os
 import socket
 import sys
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager
 from functools import cache, wraps
-from itertools import count
 from types import ModuleType
 from typing import Any
 
-from pipeline.cluster.exit_handler import control_channel
 from pipeline.cluster.rank_info import identify
+from pipeline.cluster.script_barriers import connect_to_store, main_first, wait_for_everyone
 from pipeline.core import patches
-from pipeline.core.extra_arguments import STARTED_FOR
 from pipeline.core.import_hooks import when_imported
+from pipeline.core.trainer_program import is_trainer_program
 
 STATE_MODULE = "accelerate.state"
-# After these waits for the main process, the others do its work themselves. An elastic job may have lost it.
-MAIN_FIRST_S = 1800.0
-ELASTIC_MAIN_FIRST_S = 60.0
 _RANK_VARIABLES = ("LOCAL_RANK", "WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE")
-_BLOCKS = count()  # numbers the blocks that the main process runs first
 
 
 def prepare_worker() -> None:
     """Adapt Accelerate as soon as the script imports it, unless the user has given it a port for its own group."""
     if "MASTER_PORT" not in os.environ:
         when_imported(STATE_MODULE, _adapt)
+
+
+def prepare_trainer_program() -> None:
+    """Adapt Accelerate under --trainer, whatever the launcher: pods and torchrun always set a port."""
+    when_imported(STATE_MODULE, _adapt)
+    when_imported(STATE_MODULE, _adapt_barrier)
 
 
 def take_over() -> None:
@@ -70,13 +69,19 @@ def _adapt(module: ModuleType) -> None:
         finally:
             os.environ.update(hidden)
         _make_single(state)
+        if is_trainer_program():
+            connect_to_store(identify(os.environ, hostname=socket.gethostname()))
 
     patches.SINGLE_PROCESS_STATE.set(kind, __init__=build_single)
-    patches.MAIN_PROCESS_FIRST.set(
+    patches.SCRIPT_BARRIERS.set(
         kind,
-        main_process_first=lambda state: _main_first(state, local=False),
-        local_main_process_first=lambda state: _main_first(state, local=True),
+        main_process_first=lambda state: main_first(state, local=False),
+        local_main_process_first=lambda state: main_first(state, local=True),
     )
+
+
+def _adapt_barrier(module: ModuleType) -> None:
+    patches.SCRIPT_BARRIERS.set(module.PartialState, wait_for_everyone=lambda state: wait_for_everyone())
 
 
 def _make_single(state: Any) -> None:
@@ -89,27 +94,12 @@ def _make_single(state: Any) -> None:
         process_index=me.rank,
         local_process_index=me.local_rank,
     )
-    arguments = sys.modules.get("transformers.training_args")
-    if arguments is not None:
-        patches.MAIN_PROCESS_FIRST.set(arguments.TrainingArguments, main_process_first=_main_first_of_arguments)
+    when_imported("transformers.training_args", _adapt_arguments)
+
+
+def _adapt_arguments(module: ModuleType) -> None:
+    patches.SCRIPT_BARRIERS.set(module.TrainingArguments, main_process_first=_main_first_of_arguments)
 
 
 def _main_first_of_arguments(args: Any, local: bool = True, desc: str = "work") -> AbstractContextManager[None]:
-    return _main_first(args.distributed_state, local=local)
-
-
-@contextmanager
-def _main_first(state: Any, *, local: bool) -> Iterator[None]:
-    """Run the body on the main process of the job or host, then on the others; the launcher relays when."""
-    control = control_channel()
-    key = f"main first/{next(_BLOCKS)}/{os.environ.get('HETURUN_HOST') if local else ''}"
-    is_main = (state.local_process_index if local else state.process_index) == 0
-    if control is not None and not is_main:
-        is_static = json.loads(os.environ.get(STARTED_FOR) or "{}").get("sync", "allreduce") == "allreduce"
-        with suppress(TimeoutError):
-            control.lookup(key, timeout_s=MAIN_FIRST_S if is_static else ELASTIC_MAIN_FIRST_S)
-    try:
-        yield
-    finally:
-        if control is not None and is_main:
-            control.publish(key, "")
+    return main_first(args.distributed_state, local=local)

@@ -266,7 +266,7 @@ def adopt_store(me: RankInfo, store: Store) -> None:
 
 def share_progress(me: RankInfo, control: LauncherConnection | None) -> None:
     """Let the other ranks see this process's start-up phases from now on, also before the rendezvous."""
-    BOARD.rank, BOARD.size, BOARD.reach = me.rank, me.size, partial(_open_early, me)
+    BOARD.rank, BOARD.size, BOARD.reach = me.rank, me.size, partial(open_early, me)
     if isinstance(control, SharedValues):
         BOARD.values = control
     listen_to_progress(BOARD.post if me.size > 1 or me.threads else lambda phase: None)
@@ -280,7 +280,7 @@ def stop_sharing_progress() -> None:
             BOARD.values = None
 
 
-def _open_early(me: RankInfo) -> StoreValues | None:
+def open_early(me: RankInfo) -> StoreValues | None:
     """Connect to the store at MASTER_ADDR:MASTER_PORT, or serve it on rank 0; None if it is not there yet."""
     if (place := me.store_address) is None:
         return None

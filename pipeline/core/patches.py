@@ -19,9 +19,10 @@ SINGLE_PROCESS_STATE = Patch(
     "PartialState.process_index PartialState.local_process_index",
     "Accelerate takes RANK for a request to start data parallelism over all workers.",
 )
-MAIN_PROCESS_FIRST = Patch(
+SCRIPT_BARRIERS = Patch(
     "accelerate",
-    "PartialState.main_process_first PartialState.local_main_process_first TrainingArguments.main_process_first",
+    "PartialState.main_process_first PartialState.local_main_process_first PartialState.wait_for_everyone "
+    "TrainingArguments.main_process_first",
     "They need Accelerate's process group; without it, all ranks would fill a cache at once.",
 )
 DEVICE_OF_ARGUMENTS = Patch(
@@ -72,6 +73,19 @@ DORA_WEIGHT = Patch(
     "peft",
     "dora.dequantize_module_weight",
     "On a CPU it replaces a quantised layer's Parameter in every forward, and stages know their weights by identity.",
+)
+
+# --- a program under --trainer
+
+EVERY_TRAINER = Patch(
+    "transformers",
+    "Trainer.__new__ Trainer.__init__",
+    "The program builds the stock class or a subclass, and is to get the adapted one.",
+)
+OTHER_TRAINING = Patch(
+    "torch",
+    "api.launch_agent spawn.start_processes Popen.__init__ os.system os.execv os.execve Accelerator.backward",
+    "Every worker would start the program's own launcher or loop, and train the whole model on all data.",
 )
 
 # --- a Trainer's training

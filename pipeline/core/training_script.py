@@ -3,12 +3,14 @@
 A training script uses `heturun.fit`, `heturun.Pipeline` or `heturun.Trainer`. Or it passes its command line to
 `parse_resnet` or `parse_bert`, and usually calls `train` or `run_recipe`. The source is parsed and never run: an
 unknown program could start real work. Calls into modules beside the script are followed, so
-`from train_resnet import main; main()` is a training script too.
+`from train_resnet import main; main()` is a training script too. So is any program under `heturun --trainer`.
 """
 
 from __future__ import annotations
 
 import ast
+import shutil
+import sys
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -17,6 +19,7 @@ from typing import NamedTuple
 from pipeline.core.config.base import FIT
 from pipeline.core.options.flags import option
 from pipeline.core.plugins import parse_file
+from pipeline.core.python_command import EXECUTABLE, TRAINER_ENTRY, module_of
 from pipeline.errors import UserError
 
 TASK_OF_PARSER = {"parse_resnet": "resnet", "parse_bert": "bert"}
@@ -38,6 +41,8 @@ class TrainingScript(NamedTuple):
         tasks: the tasks whose options it parses, "resnet", "bert" or "fit".
         calls_train: whether it calls `train` or the API, which only estimates memory under --dry-run.
         uses_trainer: whether it trains through transformers' Trainer, whose arguments fill its command line.
+        is_adapted: whether it runs under --trainer. Its source may then be missing on this machine.
+        is_installed: whether it is a console script or an installed module, and so has no project files beside it.
     """
 
     position: int
@@ -45,10 +50,28 @@ class TrainingScript(NamedTuple):
     tasks: frozenset[str]
     calls_train: bool
     uses_trainer: bool = False
+    is_adapted: bool = False
+    is_installed: bool = False
+
+    def api_call(self) -> ApiCall:
+        """Return what the source shows of the options that the script gives to the Python API."""
+        if self.uses_trainer:
+            return ApiCall({}, ["batch_size"], has_own_flags=True, reads_command_line=False)
+        return read_api_call(self.path)
+
+    def own_flags(self) -> set[str]:
+        """Return the flags that the script defines; under --trainer, also those of the project's modules it imports."""
+        flags = declared_flags(self.path)
+        if self.is_adapted:
+            for path in _imported_files(self):
+                flags |= declared_flags(path)
+        return flags
 
 
 def find_training_script(command: Sequence[str], directory: Path) -> TrainingScript | None:
     """Return the first training script that a command names, as a file or after `-m`; None if there is none."""
+    if module_of(command) == TRAINER_ENTRY:
+        return _adapted_program(command, directory)
     for position, word in enumerate(command):
         is_module = position > 0 and command[position - 1] == "-m"
         path = _module_file(directory, word) if is_module else directory / word
@@ -63,6 +86,80 @@ def find_training_script(command: Sequence[str], directory: Path) -> TrainingScr
         if used & API_CALLS or ("heturun" in used and last_parts & TRAINERS):
             return TrainingScript(position, path, frozenset({FIT}), calls_train=True, uses_trainer=not used & API_CALLS)
     return None
+
+
+def _adapted_program(command: Sequence[str], directory: Path) -> TrainingScript | None:
+    position = command.index(TRAINER_ENTRY) + 1
+    if position < len(command) and command[position] in ("-m", EXECUTABLE):
+        position += 1
+    if position == len(command):
+        return None
+    name = command[position]
+    if command[position - 1] == "-m":
+        local = _find_module(name, [directory], "__main__")
+        installed = _find_module(name, sys.path, "__main__")
+    else:
+        local = directory / name if _is_source_file(directory / name) else None
+        installed = Path(shutil.which(name) or name)
+    return TrainingScript(
+        position,
+        local or installed or directory / name,
+        frozenset({FIT}),
+        calls_train=True,
+        uses_trainer=True,
+        is_adapted=True,
+        is_installed=local is None,
+    )
+
+
+def _find_module(name: str, roots: Sequence[str | Path], of_package: str) -> Path | None:
+    """Return the source of a module, or a package's submodule `of_package`, without importing anything."""
+    for root in roots:
+        for module in (name, f"{name}.{of_package}"):
+            path = _module_file(Path(root), module)
+            if _is_source_file(path):
+                return path
+    return None
+
+
+def _imported_files(script: TrainingScript) -> Iterator[Path]:
+    """Yield the modules that a script imports from beside it, from its own package or, as a console script, at all."""
+    is_console_script = script.path.suffix != ".py"
+    roots = [script.path.parent]
+    for package in script.path.parents:
+        if not (package / "__init__.py").is_file():
+            break
+        roots.append(package.parent)
+    for name in _imports(_parse(script.path) or ast.Module([], [])).values():
+        if is_console_script:
+            searched: Sequence[str | Path] = sys.path
+        elif name.partition(".")[0] in script.path.parts:
+            searched = roots
+        else:  # the directory above an installed package has all other libraries
+            searched = roots[:1]
+        for module in (name, name.rpartition(".")[0]):
+            path = _find_module(module, searched, "__init__") if module else None
+            if path is not None:
+                yield path
+
+
+def imports_heturun_late(script: TrainingScript) -> bool:
+    """Whether a script may build `TrainingArguments`, or Accelerate's state, before it imports heturun."""
+    tree = _parse(script.path)
+    if tree is None or script.is_adapted or FIT not in script.tasks:
+        return False
+    libraries = {name.partition(".")[0] for name in _imports(tree).values()}
+    if not script.uses_trainer and not libraries & {"transformers", "trl", "accelerate"}:
+        return False
+    for statement in tree.body:
+        if isinstance(statement, ast.Import | ast.ImportFrom):
+            if any(name.partition(".")[0] == "heturun" for name in _imports(statement).values()):
+                return False
+        elif ast.unparse(statement).startswith(("sys.", "os.")):
+            continue  # it only sets paths or variables
+        elif any(isinstance(node, ast.Call) for node in ast.walk(statement)):
+            return True
+    return False
 
 
 def declared_flags(path: Path) -> set[str]:
@@ -98,9 +195,6 @@ def read_api_call(path: Path) -> ApiCall:
     calls = (node for node in ast.walk(tree) if isinstance(node, ast.Call))
     call = next((node for node in calls if _resolved(node.func, imports) in API_CALLS), None)
     if call is None:
-        script = find_training_script([str(path)], Path())
-        if script is not None and script.uses_trainer:
-            return ApiCall({}, ["batch_size"], has_own_flags=True, reads_command_line=False)
         return ApiCall({}, ["**"], has_own_flags=True, reads_command_line=True)
     given = {each.arg or "**": each.value for each in call.keywords}
     keywords, unknown = {}, []
@@ -136,17 +230,27 @@ def _resolved(node: ast.expr, imports: Mapping[str, str]) -> str:
     return imports.get(first, first) + dot + rest
 
 
-def script_task(path: str | Path) -> str:
+def as_training_script(script: str | Path | TrainingScript) -> TrainingScript:
+    """Return the training script in a file, or one that is given; raise `UserError` if the file has none."""
+    if isinstance(script, TrainingScript):
+        return script
+    recognised = find_training_script([str(script)], Path())
+    if recognised is None:
+        raise UserError(explain_unrecognised(Path(script)))
+    return recognised
+
+
+def script_task(path: str | Path | TrainingScript) -> str:
     """Return the task whose options a training script takes: "resnet", "bert" or "fit".
 
     Raises:
         UserError: the file is missing, is not a training script, or parses the options of both tasks.
     """
-    script = find_training_script([str(path)], Path())
-    if script is None:
-        raise UserError(explain_unrecognised(Path(path)))
+    script = as_training_script(path)
     if len(script.tasks) > 1:
-        raise UserError(f"{path} calls both parse_resnet and parse_bert; give a script that takes one set of options")
+        raise UserError(
+            f"{script.path} calls both parse_resnet and parse_bert; give a script that takes one set of options"
+        )
     return next(iter(script.tasks))
 
 
@@ -158,7 +262,7 @@ def explain_unrecognised(path: Path) -> str:
         return f"{path} cannot be read as Python; run it to see the error"
     return (
         f"{path} is not a heturun training script: it must call heturun.fit or heturun.Pipeline, use heturun.Trainer, "
-        "or pass sys.argv to parse_resnet or parse_bert, as train_resnet.py does"
+        "or pass sys.argv to parse_resnet or parse_bert, as train_resnet.py does; for a stock Trainer, add --trainer"
     )
 
 
@@ -195,7 +299,7 @@ def _has_fixed_options(call: ast.Call) -> bool:
     return isinstance(options, ast.List) and all(isinstance(item, ast.Constant) for item in options.elts)
 
 
-def _imports(tree: ast.Module) -> dict[str, str]:
+def _imports(tree: ast.AST) -> dict[str, str]:
     """Map each name that an import statement binds to the dotted name it stands for."""
     names: dict[str, str] = {}
     for node in ast.walk(tree):

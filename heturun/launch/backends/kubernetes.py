@@ -28,7 +28,6 @@ from heturun.launch.script_options import ScriptOptions
 from pipeline.core.config.base import FIT
 from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
 from pipeline.core.extra_arguments import ADDED_ARGS, arguments_in
-from pipeline.core.training_script import read_api_call
 from pipeline.errors import UserError
 from pipeline.placement import Device, Placement
 
@@ -292,7 +291,7 @@ def _options_with_keywords(plan: ProcessPlan) -> ScriptOptions:
     script = plan.training_script
     if script is None or FIT not in script.tasks:
         return plan.options
-    call = read_api_call(script.path)
+    call = script.api_call()
     command_line = plan.command if call.reads_command_line else ()
     return ScriptOptions.parse(command_line, plan.env, call=call)
 

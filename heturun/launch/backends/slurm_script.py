@@ -17,7 +17,6 @@ from heturun.launch.process_plan import ProcessPlan
 from heturun.launch.script_options import ScriptOptions, uses_api
 from pipeline.core.config.output import DEFAULT_GRACE_S
 from pipeline.core.extra_arguments import ADDED_ARGS
-from pipeline.core.training_script import read_api_call
 from pipeline.errors import UserError
 
 CPUS_PER_GPU = 4  # for a worker and its data loader
@@ -100,8 +99,10 @@ def _resumable(plan: ProcessPlan) -> tuple[str, str | None, bool]:
     """
     api_call = None
     if plan.training_script is not None and uses_api(plan.command):
-        api_call = read_api_call(plan.training_script.path)
-    options = ScriptOptions.parse(plan.command, plan.env, call=api_call)
+        api_call = plan.training_script.api_call()
+    is_trainer = plan.training_script is not None and plan.training_script.uses_trainer
+    command_line = () if is_trainer else plan.command  # a --checkpoint there is the script's own
+    options = ScriptOptions.parse(command_line, plan.env, call=api_call)
     directory = options.checkpoint
     source = options.resume_from
     if source is not None and (directory is None or Path(source) != Path(directory)):
@@ -115,7 +116,7 @@ def _resumable(plan: ProcessPlan) -> tuple[str, str | None, bool]:
     if api_call is not None and (directory is not None or "checkpoint" in api_call.unknown):
         resumes = resumes or "resume" in api_call.unknown
         return command if resumes else f"--env {ADDED_ARGS}=--resume {command}", quoted, True
-    if plan.training_script is not None and plan.training_script.uses_trainer:
+    if is_trainer:
         print(
             "heturun: note: at its time limit the job saves and ends; submit it again with --resume_from_checkpoint",
             file=sys.stderr,

@@ -3,9 +3,17 @@
 import os
 import sys
 
-if "HETURUN_FORK_SERVER" in os.environ and sys.argv[0].endswith(".py"):
+_program = sys.argv[0]
+_module = sys.orig_argv[-len(sys.argv)] if _program == "-m" else None
+_is_entry = _module in ("heturun.trainer", "heturun.preload")  # these also run as scripts
+
+if "HETURUN_FORK_SERVER" in os.environ and (_program.endswith(".py") or _is_entry):
     import runpy
+
+    if _is_entry:
+        sys.argv[0] = os.path.normpath(os.path.join(__file__, "../../../../..", _module.replace(".", "/") + ".py"))
 
     # By path: this process may not be able to import the tests, and must not find them imported if it goes on.
     _proxy = runpy.run_path(os.path.join(os.path.dirname(os.path.dirname(__file__)), "proxy.py"))
     _proxy["hand_over"](os.environ["HETURUN_FORK_SERVER"])
+    sys.argv[0] = _program  # the server has declined

@@ -1,0 +1,129 @@
+"""Find a script, module or console script on this host, and run it as Python would."""
+
+from __future__ import annotations
+
+import os
+import runpy
+import shlex
+import shutil
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from importlib.util import find_spec
+from pathlib import Path
+
+from heturun.name_clash import exit_if_library_is_hidden
+from pipeline.core.python_command import EXECUTABLE, TRAINER_ENTRY, is_python
+from pipeline.errors import UserError
+
+_HEADER_BYTES = 8192
+
+
+@dataclass(frozen=True)
+class Program:
+    """A Python program with its arguments.
+
+    Attributes:
+        name: the path of a script, or the name of a module.
+        interpreter: the Python that an executable script names, with its options.
+    """
+
+    name: str
+    arguments: Sequence[str]
+    is_module: bool = False
+    interpreter: Sequence[str] = ()
+
+    def switch_interpreter(self, entry: str) -> None:
+        """Replace this process by the module `entry` in the program's own interpreter, if that is another one."""
+        if not self.interpreter:
+            return
+        python = shutil.which(self.interpreter[0])
+        if python is None:
+            raise UserError(
+                f"{self.name} needs {self.interpreter[0]}, which this host lacks; install the program again"
+            )
+        options = self.interpreter[1:]
+        # Virtual environments link to one file, and differ in the directory of the link.
+        is_same = Path(python).parent == Path(sys.executable).parent and Path(python).samefile(sys.executable)
+        if options or not is_same:
+            os.execv(python, [python, *options, "-m", entry, self.name, *self.arguments])
+
+    def set_import_path(self) -> None:
+        """Let the program import the modules beside it, or for a module those of the working directory."""
+        if sys.flags.isolated or getattr(sys.flags, "safe_path", False):
+            return
+        if self.is_module:
+            sys.path[0] = os.getcwd()
+        else:
+            sys.path[0] = str(Path(self.name).resolve().parent)
+        exit_if_library_is_hidden(sys.path[0])
+
+    def run(self) -> None:
+        """Run the program as `__main__`."""
+        sys.argv = [self.name, *self.arguments]
+        if not self.is_module:
+            runpy.run_path(os.path.abspath(self.name), run_name="__main__")
+        elif _has_module(self.name):
+            runpy.run_module(self.name, run_name="__main__", alter_sys=True)
+        else:
+            raise UserError(f"there is no module {self.name}; check its name, and install it on every host")
+
+
+def find_program(words: Sequence[str]) -> Program:
+    """Return the program of `SCRIPT ...`, `-m MODULE ...` or `[--executable] CONSOLE_SCRIPT ...`.
+
+    Raises:
+        UserError: there is none, or it is not written in Python.
+    """
+    if len(words) > 1 and words[0] == "-m":
+        return Program(words[1], words[2:], is_module=True)
+    if len(words) > 1 and words[0] == EXECUTABLE:
+        return _executable(words[1], words[2:])
+    if not words or words[0].startswith("-"):
+        raise UserError(f"nothing to run; give a script, -m MODULE or a console script after -m {TRAINER_ENTRY}")
+    if Path(words[0]).is_file() or Path(words[0], "__main__.py").is_file():
+        return Program(words[0], words[1:])
+    return _executable(words[0], words[1:])
+
+
+def _executable(name: str, arguments: Sequence[str]) -> Program:
+    path = shutil.which(name)
+    if path is None and Path(name).is_file():
+        raise UserError(f"cannot start {name!r}: it is not an executable on PATH; write python3 {name}")
+    if path is None:
+        raise UserError(f"cannot start {name!r}: no such script or program; check the path, on every host")
+    interpreter = _interpreter_of(path)
+    if not interpreter:
+        raise UserError(
+            f"--trainer: {name} is not a Python program; give the Python command that it runs, or leave out --trainer "
+            f"and write python3 -m {TRAINER_ENTRY} SCRIPT in that command"
+        )
+    return Program(path, arguments, interpreter=interpreter)
+
+
+def _interpreter_of(path: str) -> list[str]:
+    """Return the Python in a file's #! line, with its options; nothing if there is none."""
+    with open(path, "rb") as file:
+        lines = os.fsdecode(file.read(_HEADER_BYTES)).splitlines()
+    if not lines or not lines[0].startswith("#!"):
+        return []
+    words = lines[0].removeprefix("#!").split()
+    if len(lines) > 1 and lines[1].startswith("'''exec'"):  # pip's form for a path that is long or has spaces
+        words = shlex.split(lines[1])[1:2]
+    for position, word in enumerate(words):  # `env` may come first
+        if is_python(word):
+            return words[position:]
+    return []
+
+
+def _has_module(name: str) -> bool:
+    """Whether a module exists. Its packages are imported, and an error in one of them is the program's own."""
+    package = name.rpartition(".")[0]
+    if package and not _has_module(package):
+        return False
+    try:
+        return find_spec(name) is not None
+    except ModuleNotFoundError as error:
+        if error.name == name:  # its parent is no package, as in -m train.py
+            return False
+        raise

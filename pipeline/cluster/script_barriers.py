@@ -1,0 +1,104 @@
+"""Accelerate's `main_process_first` and `wait_for_everyone` without a process group. Does not import torch.
+
+Ranks leave marks for each other with the launcher or, under torchrun, srun and in pods, in the job's store.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import count
+from typing import Any
+
+from pipeline.cluster.exit_handler import control_channel
+from pipeline.cluster.progress import SharedValues
+from pipeline.cluster.rank_info import RankInfo, identify
+from pipeline.core.extra_arguments import STARTED_FOR, started_for
+from pipeline.core.log import get_logger
+from pipeline.errors import PeerLost
+
+logger = get_logger(__name__)
+
+# After these waits, a rank goes on alone. An elastic job may have lost the one that it waits for.
+WAIT_S = 1800.0
+ELASTIC_WAIT_S = 60.0
+_POLL_S = 0.05
+
+_calls = count()  # all ranks make the same calls in the same order
+_store: list[SharedValues] = []  # at most one
+
+
+def connect_to_store(me: RankInfo) -> None:
+    """Reach the store of a job that heturun has not launched, where Accelerate would have started its group."""
+    if _store or me.store_address is None or STARTED_FOR in os.environ:  # under --dry-run, rank 0 runs alone
+        return
+    from pipeline.cluster.rendezvous import open_early
+
+    deadline = time.monotonic() + WAIT_S
+    while (values := open_early(me)) is None:
+        if time.monotonic() > deadline:
+            raise PeerLost(f"waited {WAIT_S:g} s for rank 0 at {me.store_address[0]}:{me.store_address[1]}")
+        time.sleep(_POLL_S)
+    _store.append(values)
+
+
+@contextmanager
+def main_first(state: Any, *, local: bool) -> Iterator[None]:
+    """Run the body on the main process of the job or host, then on the others."""
+    key = _next_key()
+    is_main = state.process_index == 0
+    if local:
+        key += f"/{os.environ.get('HETURUN_HOST') or socket.gethostname()}"
+        is_main = state.local_process_index == 0
+    if not is_main:
+        _wait_for([key], "the main process")
+    try:
+        yield
+    finally:
+        if is_main:
+            _mark(key)
+
+
+def wait_for_everyone() -> None:
+    """Return when all ranks have called this."""
+    me = identify(os.environ, hostname=socket.gethostname())
+    key = _next_key()
+    _mark(f"{key}/{me.rank}")
+    _wait_for([f"{key}/{rank}" for rank in range(me.size)], "the other ranks")
+
+
+def _next_key() -> str:
+    restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun's store outlives the workers
+    return f"script barrier/{restart}/{next(_calls)}"
+
+
+def _shared_values() -> SharedValues | None:
+    control = control_channel()
+    if isinstance(control, SharedValues):
+        return control
+    return next(iter(_store), None)
+
+
+def _mark(key: str) -> None:
+    values = _shared_values()
+    if values is not None:
+        with suppress(RuntimeError):  # rank 0 has finished its script, and its store is gone
+            values.publish(key, "reached")
+
+
+def _wait_for(keys: Sequence[str], who: str) -> None:
+    values = _shared_values()
+    if values is None:
+        return
+    is_static = started_for(os.environ).get("sync", "allreduce") == "allreduce"
+    wait_s = WAIT_S if is_static else ELASTIC_WAIT_S
+    deadline = time.monotonic() + wait_s
+    with suppress(RuntimeError):  # as in `_mark`
+        while not all(values.peek(keys)):
+            if time.monotonic() > deadline:
+                logger.warning(f"warning: waited {wait_s:g} s for {who} at a barrier of the script; going on")
+                return
+            time.sleep(_POLL_S)

@@ -1,0 +1,114 @@
+"""Find the Python program in a command, and put one of heturun's entry modules in front of it.
+
+    python3 -u sft.py       python3 -u -m heturun.trainer sft.py
+    python3 -m tuning.sft   python3 -m heturun.trainer -m tuning.sft
+    trl sft                 python3 -m heturun.trainer --executable trl sft
+
+The result is an ordinary command, so no launcher needs to know of --trainer.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import PurePath
+
+from pipeline.errors import UserError
+
+TRAINER_ENTRY = "heturun.trainer"
+PRELOAD_ENTRY = "heturun.preload"
+EXECUTABLE = "--executable"  # the program is looked up on each host's PATH, and names its own interpreter
+
+_OPTIONS_WITH_VALUE = ("-W", "-X", "--check-hash-based-pycs")
+_LAUNCHER_PROGRAMS = ("torchrun", "accelerate-launch", "deepspeed", "mpirun", "mpiexec", "srun", "horovodrun")
+_LAUNCHER_MODULES = (
+    "torch.distributed.run",
+    "torch.distributed.launch",
+    "accelerate.commands.launch",
+    "deepspeed.launcher.runner",
+)
+
+
+def is_python(word: str) -> bool:
+    return re.fullmatch(r"python[\d.]*t?", PurePath(word).name) is not None
+
+
+def program_start(command: Sequence[str]) -> int | None:
+    """Return the index of the script, -m or -c that follows Python and its options; None if Python is not named.
+
+    >>> program_start("nice python3 -W ignore -u sft.py".split()), program_start("trl sft --language python".split())
+    (5, None)
+    """
+    for position, word in enumerate(command):
+        if not is_python(word):
+            continue
+        start = position + 1
+        while start < len(command) and command[start].startswith("-") and command[start] not in ("-m", "-c"):
+            start += 2 if command[start] in _OPTIONS_WITH_VALUE else 1
+        if position == 0:
+            return start
+        if start < len(command) and (command[start] == "-m" or command[start].endswith(".py")):
+            return start  # behind a wrapper such as env, and not just the value of some option
+    return None
+
+
+def module_of(command: Sequence[str]) -> str | None:
+    """Return the module that a command runs with `python -m`."""
+    start = program_start(command)
+    if start is None or start + 1 >= len(command) or command[start] != "-m":
+        return None
+    return command[start + 1]
+
+
+def with_trainer_entry(command: Sequence[str], *, python: str) -> list[str]:
+    """Return the command that `heturun --trainer` runs. `python` starts one that names no interpreter.
+
+    Raises:
+        UserError: the command is a launcher, or gives Python neither a script nor a module.
+    """
+    launcher = launcher_in(command)
+    if launcher is not None:
+        raise own_launcher(launcher)
+    if not command or module_of(command) == TRAINER_ENTRY:
+        return list(command)
+    start = program_start(command)
+    if start is None:
+        return [python, "-m", TRAINER_ENTRY, EXECUTABLE, *command]
+    program = list(command[start:])
+    if program in ([], ["-m"]) or program[0] == "-c":
+        raise UserError(
+            f"--trainer: {command[0]} is given no script or module; write python3 SCRIPT or python3 -m MODULE"
+        )
+    return [*command[:start], "-m", TRAINER_ENTRY, *program]
+
+
+def with_preload_entry(command: Sequence[str]) -> list[str]:
+    """Return a command whose Python imports heturun before the program's first line, if it names an interpreter."""
+    start = program_start(command)
+    if start is None or "-c" in command[start : start + 1] or module_of(command) == PRELOAD_ENTRY:
+        return list(command)
+    return [*command[:start], "-m", PRELOAD_ENTRY, *command[start:]]
+
+
+def launcher_in(command: Sequence[str]) -> str | None:
+    """Return the name of the launcher that a command runs, if any.
+
+    >>> launcher_in("env A=1 accelerate launch sft.py".split()), launcher_in("pip show deepspeed".split())
+    ('accelerate launch', None)
+    """
+    module = module_of(command)
+    if module in _LAUNCHER_MODULES:
+        return module
+    words = [PurePath(word).name for word in command if "=" not in word and word not in ("env", "exec")]
+    if words[:2] == ["accelerate", "launch"]:
+        return "accelerate launch"
+    if words and words[0] in _LAUNCHER_PROGRAMS:
+        return words[0]
+    return None
+
+
+def own_launcher(name: str) -> UserError:
+    return UserError(
+        f"--trainer: the command starts a launcher of its own ({name}), but heturun starts the workers; give it the "
+        "script or module that builds the Trainer, as in heturun -w 2 --trainer python3 train.py"
+    )
