@@ -137,13 +137,13 @@ $(STAMP): pyproject.toml
 bytecode: env
 	@python3 -m compileall -q heturun pipeline bench tests/helpers tests/simulated_gpu
 
-# The two-host tests need sshd, ip and permission to create network namespaces, and are skipped without them.
+# The two-host tests need sshd, ip, nft and permission to create network namespaces, and are skipped without them.
 host:
 	@if [ "$$(id -u)" = 0 ]; then \
-	    if ! { [ -x /usr/sbin/sshd ] && command -v ip >/dev/null && command -v rsync >/dev/null \
+	    if ! { [ -x /usr/sbin/sshd ] && command -v ip >/dev/null && command -v rsync >/dev/null && [ -x /usr/sbin/nft ] \
 	           && command -v wg >/dev/null && command -v wireguard-go >/dev/null; } && command -v apt-get >/dev/null; then \
 	        { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
-	              openssh-server iproute2 rsync wireguard-go wireguard-tools; } \
+	              openssh-server iproute2 nftables rsync wireguard-go wireguard-tools; } \
 	            || echo "make: could not install sshd and ip; the two-host tests will be skipped" >&2; \
 	    fi; \
 	    mkdir -p /run/sshd; \

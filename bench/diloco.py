@@ -24,9 +24,9 @@ from statistics import mean
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from bench.link_delay import delayed  # noqa: E402
 from bench.simulate import HETURUN, run_job, training_command  # noqa: E402
 from bench.slow_link import on_both_hosts  # noqa: E402
+from tests.helpers.link_delay import delayed  # noqa: E402
 from tests.helpers.netns import NAMES, TwoHosts, two_hosts, why_not  # noqa: E402
 
 FRAGMENTS = "--local-steps 32 --fragments 8 --overlap-steps 3"

@@ -19,9 +19,11 @@ import contextlib
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -33,6 +35,7 @@ RANDOM = SystemRandom()  # the global generator is reseeded for every test
 PREFIX = "hrt"
 NAMES = ("w0", "w1")
 OLD_S = 3600.0
+SO_RCVBUFFORCE = 33
 SSHD_CONFIG = """Port 22
 HostKey {folder}/host_key
 AuthorizedKeysFile {folder}/key.pub
@@ -159,6 +162,33 @@ class TwoHosts:
         """Remove a host abruptly, without its peers seeing any connection close."""
         self.unplug(host)
         remove_host(self.tag, host)
+
+
+class PacketCapture:
+    """Captures every packet on the link of w0."""
+
+    def __init__(self, net: TwoHosts) -> None:
+        self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+        self._socket.bind((f"{PREFIX}{net.tag}0", 0))
+        self._socket.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 16 << 20)
+        self._socket.settimeout(0.2)
+        self._over = threading.Event()
+        self.heard = bytearray()
+        self._thread = threading.Thread(target=self._listen, daemon=True)
+        self._thread.start()
+
+    def _listen(self) -> None:
+        while not self._over.is_set():
+            try:
+                self.heard += self._socket.recv(1 << 16)
+            except TimeoutError:
+                continue
+
+    def cut(self) -> bytes:
+        self._over.set()
+        self._thread.join(10)
+        self._socket.close()
+        return bytes(self.heard)
 
 
 @contextlib.contextmanager

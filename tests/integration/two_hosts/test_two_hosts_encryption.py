@@ -9,9 +9,9 @@ import time
 import pytest
 
 from tests.conftest import thorough
-from tests.helpers.netns import NAMES, find, two_hosts
+from tests.helpers.netns import NAMES, PacketCapture, find, two_hosts
 from tests.integration.two_hosts.test_two_hosts import Launch
-from tests.integration.two_hosts.test_two_hosts_secrets import PacketCapture, needs_mpi
+from tests.integration.two_hosts.test_two_hosts_secrets import needs_mpi
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
-import socket
 import subprocess
-import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,7 +15,7 @@ import pytest
 from heturun.launch.backends.mpi import find_mpirun
 from pipeline.core.version import VERSION
 from tests.conftest import thorough
-from tests.helpers.netns import PREFIX, TwoHosts, two_hosts
+from tests.helpers.netns import PacketCapture, TwoHosts, two_hosts
 from tests.integration.two_hosts.test_two_hosts import TELL, Launch, told
 
 needs_mpi = pytest.mark.skipif(find_mpirun() is None, reason="no Open MPI here")
@@ -54,32 +52,6 @@ def launch(hosts: TwoHosts, tmp_path: Path) -> Launch:
     made = Launch(hosts, tmp_path)
     (tmp_path / "four.py").write_text(FOUR)
     return made
-
-
-class PacketCapture:
-    """Captures every packet on the test's own link between the two hosts."""
-
-    def __init__(self, net: TwoHosts) -> None:
-        self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
-        self._socket.bind((f"{PREFIX}{net.tag}0", 0))
-        self._socket.settimeout(0.2)
-        self._over = threading.Event()
-        self.heard = bytearray()
-        self._thread = threading.Thread(target=self._listen, daemon=True)
-        self._thread.start()
-
-    def _listen(self) -> None:
-        while not self._over.is_set():
-            try:
-                self.heard += self._socket.recv(1 << 16)
-            except TimeoutError:
-                continue
-
-    def cut(self) -> bytes:
-        self._over.set()
-        self._thread.join(10)
-        self._socket.close()
-        return bytes(self.heard)
 
 
 def test_key_and_secret_variables_are_encrypted_between_hosts(launch: Launch, launcher: str) -> None:

@@ -1,4 +1,4 @@
-"""Delay the frames between two emulated hosts in user space, since a kernel may lack netem."""
+"""Delay the frames between emulated hosts in user space, since a kernel may lack netem."""
 
 from __future__ import annotations
 
@@ -9,21 +9,30 @@ import time
 from collections.abc import Iterator
 from queue import SimpleQueue
 
-from tests.helpers.netns import PREFIX, TwoHosts, shell
+from tests.helpers.netns import PREFIX, SO_RCVBUFFORCE, TwoHosts, shell
 
-ALL_PROTOCOLS, SOL_PACKET, SO_RCVBUFFORCE = 3, 263, 33
+ALL_PROTOCOLS = 3
+SOL_PACKET = 263
 PACKET_VNET_HDR = 15  # frames keep their offloaded checksums and segmentation
 
 
 @contextlib.contextmanager
 def delayed(net: TwoHosts, one_way_s: float) -> Iterator[None]:
-    """Replace the bridge between the first two hosts by a relay that holds every frame for `one_way_s`."""
-    links, stop = [f"{PREFIX}{net.tag}{number}" for number in range(2)], threading.Event()
+    """Hold every frame from and to the first host for `one_way_s`."""
+    name = f"{PREFIX}{net.tag}"
+    bridge = f"{name}b"
+    host_link = f"{name}0"
+    bridge_link = f"{name}d"
+    bridge_port = f"{name}e"
+    stop = threading.Event()
     with contextlib.ExitStack() as stack:
-        ends, threads = [stack.enter_context(_open(link)) for link in links], []
-        for link in links:
-            shell("ip", "link", "set", link, "nomaster")
-            stack.callback(shell, "ip", "link", "set", link, "master", f"{PREFIX}{net.tag}b")
+        shell("ip", "link", "add", bridge_link, "up", "type", "veth", "peer", "name", bridge_port)
+        stack.callback(shell, "ip", "link", "del", bridge_link)
+        shell("ip", "link", "set", bridge_port, "master", bridge, "up")
+        shell("ip", "link", "set", host_link, "nomaster")
+        stack.callback(shell, "ip", "link", "set", host_link, "master", bridge)
+        ends = [stack.enter_context(_open(link)) for link in (host_link, bridge_link)]
+        threads = []
         for source, target in (ends, ends[::-1]):
             frames: SimpleQueue[tuple[float, bytes] | None] = SimpleQueue()
             threads += [threading.Thread(target=_receive, args=(source, frames, one_way_s, stop))]
