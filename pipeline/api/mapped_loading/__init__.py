@@ -1,0 +1,36 @@
+"""Keep an unchanged script from holding a whole model, in its rank's memory or on its GPU. Does not import torch.
+
+    conversions.py   a weight that is loaded, converted or overwritten goes to a mapped file at once
+    quantising.py    one rank of a host quantises a weight, and all map the result
+    moves.py         a move to a GPU waits until the model is called, and is dropped if a Trainer splits the model
+
+Parameters stay plain tensors with true values, so whatever else the script does with them needs no rule.
+"""
+
+from __future__ import annotations
+
+from functools import cache, partial
+from importlib import import_module
+from types import ModuleType
+
+from pipeline.core.import_hooks import when_imported
+
+_HOOKS = (  # a library's module, and the file and function here that adapt it
+    ("transformers.modeling_utils", "conversions", "adapt_loading"),
+    ("transformers.modeling_utils", "moves", "defer_moves"),
+    ("peft.tuners.tuners_utils", "conversions", "adapt_tuners"),
+    ("peft.utils.other", "conversions", "adapt_kbit_preparation"),
+    ("bitsandbytes.nn.modules", "quantising", "adapt_bitsandbytes"),
+)
+
+
+@cache
+def install_hooks() -> None:
+    """Adapt each library when the script imports it."""
+    for library, file, function in _HOOKS:
+        when_imported(library, partial(_adapt, file, function))
+
+
+def _adapt(file: str, function: str, library: ModuleType) -> None:
+    adapt = getattr(import_module(f"{__name__}.{file}"), function)
+    adapt(library)
