@@ -118,10 +118,11 @@ def script(weights: str, *, resumes: bool) -> None:
     """The user's script, which knows nothing of heturun. It makes two steps."""
     import bitsandbytes  # noqa: F401  (it belongs to the imports)
     import torch
-    from datasets import Dataset
     from peft import LoraConfig
     from transformers import AutoTokenizer, BitsAndBytesConfig, LlamaForCausalLM, TrainerCallback
     from trl import SFTConfig, SFTTrainer
+
+    from datasets import Dataset
 
     report = {}
 

@@ -7,7 +7,6 @@ import socket
 import sys
 from collections.abc import Mapping
 from contextlib import redirect_stderr
-from itertools import count
 from pathlib import Path
 from types import TracebackType
 from typing import Any
@@ -27,7 +26,7 @@ from pipeline.sync.registry import ALLREDUCE, chosen
 from pipeline.train.run import deadline, use_threads
 
 _WHERE = f"on heturun's command line, after the script, or in {USER_ARGS}"
-_RUNS = count()  # numbers the calls in this process
+_worlds: list[World] = []  # of the runs of this process, under a launcher
 
 
 def report_uncaught_errors() -> None:
@@ -75,8 +74,10 @@ def join_job(options: Options, *, amp_source: str = "keyword") -> World:
     world = join_world(spec, timeout_s=deadline(settings), directory=directory)
     world.amp_source = "flag" if "amp" in options.flags else amp_source
     world.counts_runs = identity.launcher != "nobody"
-    world.earlier_runs = next(_RUNS) if world.counts_runs else 0
-    _check_may_run_again(settings, world)
+    if world.counts_runs:
+        world.earlier_runs = len(_worlds)
+        _worlds.append(world)
+    check_may_run_again(settings, world)
     if identity.launcher != "nobody" and not world.earlier_runs:
         take_over()
     if world.size > 1:
@@ -86,10 +87,14 @@ def join_job(options: Options, *, amp_source: str = "keyword") -> World:
     return world
 
 
-def _check_may_run_again(settings: Settings, world: World) -> None:
-    """Refuse a second run that needs heturun's coordinator, which has ended with the first."""
+def check_may_run_again(settings: Settings, world: World) -> None:
+    """Refuse a second run that needs heturun's coordinator, which has ended with the first.
+
+    A run that was refused before it connected has not used the coordinator.
+    """
+    is_second = any(other.has_connected or other.identity.threads for other in _worlds if other is not world)
     is_elastic = settings.is_elastic_on(world.num_pipelines)
-    if world.earlier_runs and world.launcher == "heturun" and (is_elastic or world.identity.threads):
+    if is_second and world.launcher == "heturun" and (is_elastic or world.identity.threads):
         cause = "--launcher threads" if world.identity.threads else f"--sync {settings.synchroniser}"
         raise UserError(f"a job with {cause} trains once; start another job for the next run, with init= or resume=")
 

@@ -45,6 +45,10 @@ from pipeline.train.loop.session import Vote
 from pipeline.train.loop.stepped import SteppedWorker
 from pipeline.train.plan import BatchPlan, Evaluation
 
+# The worlds of jobs that were refused or have failed. They are closed only when the script starts another job: until
+# then, the other ranks would take that for the cause.
+_abandoned: list[World] = []
+
 
 class LoopJob:
     """Starts, steps, saves and ends the job. Unless noted, all ranks call each method, inside `call`.
@@ -268,6 +272,8 @@ class LoopJob:
             with self.call():
                 self.agree("close or have ended")
                 self.started.close()
+        elif self.has_failed:
+            _abandoned.append(self.world)
         self.is_closed = True
 
     def _close_at_exit(self) -> None:

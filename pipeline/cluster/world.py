@@ -195,6 +195,7 @@ class World:
         self._pipeline_store: Any = None
         self.peers: Sequence[PeerInfo] = ()  # the ranks that torch.distributed and MPI connect with this one
         self._connected = False
+        self.has_connected = False  # stays true after `close`: its keys in the store are used up
         self._spans_job = False  # whether torch.distributed spans the whole job
         self._pipeline_group: Any = None
         self._communicator: Any = None
@@ -274,6 +275,7 @@ class World:
             return
         self.select_device(None)
         self._connected = True
+        self.has_connected = True
         if self.device.type == "cuda":
             torch.cuda.set_device(self.device)
         if not everybody:

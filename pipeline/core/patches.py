@@ -66,7 +66,8 @@ SHARED_QUANTISING = Patch(
 )
 DEFERRED_MOVES = Patch(
     "transformers",
-    "modeling_utils._get_device_map PreTrainedModel.device Module.to Module.cuda",
+    "modeling_utils._get_device_map PreTrainedModel.from_pretrained PreTrainedModel.device Module.to Module.cuda "
+    "Module.cpu",
     "Every rank would put the whole model on a GPU before the Trainer splits it.",
 )
 DORA_WEIGHT = Patch(

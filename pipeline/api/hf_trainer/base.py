@@ -18,6 +18,7 @@ from pipeline.api.hf_trainer.batches import GlobalBatch, KeepingCollator
 from pipeline.api.hf_trainer.job import TrainerJob
 from pipeline.api.hf_trainer.loss import TrainerLoss
 from pipeline.api.job import join_job
+from pipeline.api.mapped_loading.moves import settle_models, take_model
 from pipeline.api.options import resolve_options
 from pipeline.cluster.world import World
 from pipeline.core import patches
@@ -25,6 +26,7 @@ from pipeline.core.attempt import current_attempt
 from pipeline.core.log import logging_rank
 from pipeline.errors import UserError
 from pipeline.models.global_rng import kept_generators
+from pipeline.models.mapped.store import host_store
 from pipeline.replan.attempt_settings import for_this_attempt
 from pipeline.train.startup import set_up_device
 
@@ -48,6 +50,7 @@ class TrainerBase(transformers.Trainer):
         self._model_size: int | None = None  # its parameters without the embeddings
         with patches.NO_JIT_CHECKPOINT.applied(args, enable_jit_checkpoint=False):
             super().__init__(model, args, *more, **named)
+        take_model(self.model, self._world.device, is_split=self._world.num_stages > 1)
 
     @property
     def _is_started(self) -> bool:
@@ -67,8 +70,9 @@ class TrainerBase(transformers.Trainer):
         """Return the job of the present model and optimiser. One that has not started follows the arguments."""
         self._identify()
         if not self._is_started:
-            if self._job is not None and self._job.is_started:
+            if self._world.has_connected:  # for a job that has ended, or was refused
                 self._world = _join(self.args)
+            take_model(self.model, self._world.device, is_split=self._world.num_stages > 1)  # it may be a new one
             self.create_optimizer()
             loss = TrainerLoss(self, self._inherited)
             self._job = TrainerJob(self.model, _unwrapped(self.optimizer), loss, self._world, self.args)
@@ -97,7 +101,9 @@ class TrainerBase(transformers.Trainer):
 
     def _start(self, batch: GlobalBatch) -> None:
         self._count_parameters()
+        settle_models(self.model, others=vars(self).values())
         self._running.start(batch, lambda inputs: self._get_num_items_in_batch([inputs], self.args.device))
+        host_store().unlink_files()  # the ranks have met, so all have loaded their models
 
     def _ensure_started(self, loader: Any = None) -> TrainerJob:
         """Start the job outside a training step: on a batch of the training data, or else of `loader`."""
@@ -131,7 +137,9 @@ class TrainerBase(transformers.Trainer):
 
     @override
     def _move_model_to_device(self, model: nn.Module, device: torch.device) -> None:
-        """Do nothing: each stage moves its own layers."""
+        """Leave the Trainer's own model to its stages. A subclass may give another, such as a teacher."""
+        if model is not vars(self).get("model", model):  # the constructor calls this before it sets `model`
+            super()._move_model_to_device(model, device)
 
     @override
     def floating_point_ops(self, inputs: dict[str, Any]) -> int:

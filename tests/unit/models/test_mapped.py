@@ -111,7 +111,9 @@ def test_a_sweep_deletes_the_files_of_a_killed_process_and_no_others(store):
     notes = store.directory / "notes.txt"
     notes.touch()
     weight = store.directory / f"weight{SUFFIX}"
-    with subprocess.Popen([sys.executable, "-c", HOLD_A_FILE, weight], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as rank:
+    with subprocess.Popen(
+        [sys.executable, "-c", HOLD_A_FILE, weight], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as rank:
         rank.stdout.readline()
         store.sweep()
         assert files(store) == [notes, weight]
@@ -161,7 +163,12 @@ def test_a_parameter_that_shares_its_memory_keeps_doing_so(store):
 
 
 def test_safetensors_are_read_as_by_the_library(tmp_path):
-    tensors = {"b": torch.randn(3, 5).bfloat16(), "a": torch.tensor(7), "empty": torch.ones(0, 2), "c": torch.ones(3) > 0}
+    tensors = {
+        "b": torch.randn(3, 5).bfloat16(),
+        "a": torch.tensor(7),
+        "empty": torch.ones(0, 2),
+        "c": torch.ones(3) > 0,
+    }
     save_file(tensors, tmp_path / "file", metadata={"format": "pt"})
     with safe_open(tmp_path / "file", "pt") as file:
         torch.testing.assert_close(file.get_tensors(), tensors, rtol=0, atol=0)
