@@ -33,6 +33,7 @@ class Fold(Enum):
     ANY = "any"
     ALL = "all"
     MIN = "min"  # of the values that are not None
+    MAX = "max"  # likewise
     UNION = "union"  # of frozensets
     SAME = "same"  # the value that all ranks have, or None if they differ
     FIRST = "first"  # the lowest rank's value that is not None; a dict is taken whole
@@ -112,6 +113,10 @@ def _min(values: Sequence[Any]) -> Any:
     return min((value for value in values if value is not None), default=None)
 
 
+def _max(values: Sequence[Any]) -> Any:
+    return max((value for value in values if value is not None), default=None)
+
+
 def _union(values: Sequence[Any]) -> list[Any]:
     members_by_text = {json.dumps(member): member for value in values for member in value}  # lists have no hash
     return list(members_by_text.values())
@@ -132,6 +137,7 @@ _FUNCTIONS: Mapping[Fold, Callable[[Sequence[Any]], Any]] = {
     Fold.ANY: any,
     Fold.ALL: all,
     Fold.MIN: _min,
+    Fold.MAX: _max,
     Fold.UNION: _union,
     Fold.SAME: _same,
     Fold.FIRST: _first,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,35 +18,9 @@ from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.world import World
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.models.replay.structure import Described, Known, rebuild
-from pipeline.replicas.collectives import Collectives
-from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.train.evaluation.last_stages import transfer
 
 MAX_METRIC_CHARACTERS = 1 << 16  # of one metric as JSON; the coordinator's messages are limited
-
-
-def combine(collectives: Collectives, value: Any, reduce: Callable[[list[Any]], Any]) -> Any:
-    """Return, on all live ranks, what `reduce` makes of their values in rank order. Both are JSON.
-
-    Raises:
-        Fenced, CoordinatorLost, TooFewReplicas: this rank is cut off from an elastic job.
-    """
-    world = collectives.world
-    if world.size == 1:
-        return reduce([value])
-    if not isinstance(collectives, ElasticCollectives):
-        with world.waiting("comparing values", range(world.size)):
-            return reduce(gather_values(value, dist.group.WORLD))
-
-    # The coordinator has no all-gather. The lowest rank reduces, and if it is lost meanwhile, the next does.
-    group = collectives.elastic_group
-    result = None
-    while result is None:
-        texts = group.gather("values", json.dumps(value), scope="all", fold="rows to first")
-        if texts is not None:
-            result = json.dumps(reduce([parse_json(texts[rank]) for rank in sorted(texts)]))
-        result = group.gather("reduced", result, scope="all", fold="given")
-    return parse_json(result)
 
 
 def sendable(metrics: Mapping[Any, Any]) -> dict[str, Any]:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+import json
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Annotated, Any, NamedTuple
 
 import torch.distributed as dist
 
-from pipeline.api.hf_trainer.exchange import BatchGroup, combine
+from pipeline.api.hf_trainer.exchange import BatchGroup
 from pipeline.api.loop_job import LoopJob
+from pipeline.core.agreement import Fold, Record
+from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import PeerLost
 from pipeline.replicas.collectives import StaticCollectives
@@ -17,6 +21,17 @@ from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 from pipeline.train.evaluation.last_stages import transfer
 
 logger = get_logger(__name__, rank_zero_only=True)
+
+
+class _Compared(NamedTuple):
+    value: Annotated[tuple[Any] | None, Fold.SAME]  # in a tuple, since the value itself may be None
+
+
+class _Shared(NamedTuple):
+    """A rank's value, in a tuple likewise."""
+
+    of_chosen: Annotated[tuple[Any] | None, Fold.FIRST]
+    of_lowest: Annotated[tuple[Any], Fold.FIRST] = (None,)
 
 
 class Peers:
@@ -46,10 +61,27 @@ class Peers:
             with logging_rank(0 if self._loop.is_main else -1):
                 logger.warning(f"warning: {text}")
 
-    def combine(self, value: Any, reduce: Callable[[list[Any]], Any]) -> Any:
-        """Return what `reduce` makes of the live ranks' JSON values."""
+    def agree(self, record: Record) -> Record:
+        """Return the fold of the live ranks' records."""
+        with self._failing_if_cut_off():
+            return self._loop.worker.collectives.agree(record)
+
+    def decide_on_lowest(self, value: Any, decide: Callable[[list[Any]], Any]) -> Any:
+        """Return what the lowest live rank decides from all ranks' JSON values, for what no fold can express."""
+        decision = None
+        while decision is None:  # again if that rank is lost meanwhile
+            with self._failing_if_cut_off():
+                # As text, since long lists would be downsampled.
+                texts = self._loop.worker.collectives.gather_to_zero(json.dumps(value))
+            if texts is not None:
+                decision = (decide([parse_json(text) for text in texts]),)
+            decision = self.agree(_Shared(decision)).of_chosen
+        return decision[0]
+
+    @contextmanager
+    def _failing_if_cut_off(self) -> Iterator[None]:
         try:
-            return combine(self._loop.worker.collectives, value, reduce)
+            yield
         except DEFERRED_ERRORS:
             self._loop.has_failed = True
             self.check_connected()
@@ -68,15 +100,14 @@ class Peers:
 
     def are_alike(self, value: Any) -> bool:
         """Return whether all ranks have the same JSON value."""
-        return bool(self.combine(value, lambda values: all(other == values[0] for other in values)))
+        return self.agree(_Compared((value,))).value is not None
 
     def of_main(self, value: Any) -> Any:
         """Return the main rank's JSON value; the lowest rank's, if that one has just been lost."""
-
-        def choose(rows: list[Any]) -> Any:
-            return next((row for row in rows if row["is_main"]), rows[0])["value"]
-
-        return self.combine({"is_main": self._loop.is_main, "value": value}, choose)
+        of_main = (value,) if self._loop.is_main else None
+        shared = self.agree(_Shared(of_main, of_lowest=(value,)))
+        (value,) = shared.of_chosen or shared.of_lowest
+        return value
 
     def from_pipeline(self, source: int, value: Any) -> Any:
         """Return the nested host tensors that this stage has in one pipeline of a static job."""

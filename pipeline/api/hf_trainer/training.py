@@ -30,6 +30,7 @@ from pipeline.cluster.signals import current_watch, saving_on_signals
 from pipeline.core import patches
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.models.modes import all_modules, are_in_training_mode
 from pipeline.replan.attempt_settings import for_this_attempt
 from pipeline.replan.snapshots import snapshots_for
 from pipeline.train.loop.session import Vote
@@ -160,12 +161,17 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         rest_of_step = self._rest_of_step
         if rest_of_step is not None:
             rest_of_step.close()
-        model.train()
+        if not self._batches:
+            self._count_parameters()
         self._batches.append(self._global_batch(inputs))
         if len(self._batches) > self.current_gradient_accumulation_steps:
             self._refuse_own_step()
+        is_last = len(self._batches) == self.current_gradient_accumulation_steps
+        # `train()` is slow, and the modes of the model's parts matter only when the update runs.
+        if not model.training or (is_last and not are_in_training_mode(all_modules(model))):
+            model.train()
         loss = 0.0
-        if len(self._batches) == self.current_gradient_accumulation_steps:
+        if is_last:
             loss = self._update_pipeline(num_items_in_batch)
         if rest_of_step is not None:
             reader = f"{type(self).__name__}.training_step"

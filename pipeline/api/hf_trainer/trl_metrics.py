@@ -8,8 +8,9 @@ each has its rule.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from typing import Any
 
 from pipeline.core import patches
@@ -41,6 +42,17 @@ RULES = {  # class -> metric -> "min", "max", or what it is a mean over
 }
 
 Numbers = Mapping[str, float]
+ByBatch = dict[int, dict[str, float]]  # the index of a batch -> the name of a metric -> a value
+
+
+@dataclass
+class MetricTerms:
+    """The metrics of some micro-batches, in terms that can be combined with those of the batches' other parts."""
+
+    sums: ByBatch = field(default_factory=dict)  # of the weighted values, and of the tokens
+    weights: ByBatch = field(default_factory=dict)
+    minima: ByBatch = field(default_factory=dict)
+    maxima: ByBatch = field(default_factory=dict)
 
 
 def trl_class(trainer: Any) -> Any:
@@ -77,16 +89,31 @@ class TrlMetrics:
                 self._names[name] = None
                 values[name] = float(sum(recorded) / len(recorded))
 
-    def of_batch(self, microbatches: Sequence[tuple[Numbers, Numbers]]) -> Numbers:
-        """Return a batch's metrics, given the `sizes_of` and the metrics of its micro-batches in all pipelines."""
-        metrics = {}
-        for name in self._names:
-            if name == TOKENS:
-                metrics[name] = sum(sizes["tokens"] for sizes, _ in microbatches)
-            else:
-                measured = [(sizes, values[name]) for sizes, values in microbatches if name in values]
-                metrics[name] = _combined(self._rules[name], measured)
-        return metrics
+    def add(self, terms: MetricTerms, batch: int, sizes: Numbers, values: Numbers) -> None:
+        """Add a micro-batch to `terms`, given its `sizes_of` and its metrics. One without labels has none."""
+        sums = terms.sums.setdefault(batch, {})
+        weights = terms.weights.setdefault(batch, {})
+        minima = terms.minima.setdefault(batch, {})
+        maxima = terms.maxima.setdefault(batch, {})
+        sums[TOKENS] = sums.get(TOKENS, 0) + sizes["tokens"]
+        for name, value in values.items():
+            rule = self._rules.get(name)
+            if rule == "min":
+                minima[name] = min(minima.get(name, value), value)
+            elif rule == "max":
+                maxima[name] = max(maxima.get(name, value), value)
+            elif rule is not None:
+                weight = sizes.get(rule, sizes["samples"])
+                sums[name] = sums.get(name, 0.0) + weight * value
+                weights[name] = weights.get(name, 0) + weight
+
+    def of_batch(self, terms: MetricTerms, batch: int) -> Numbers:
+        """Return a batch's metrics, given the terms of its micro-batches in all pipelines."""
+        metrics = terms.minima[batch] | terms.maxima[batch]
+        metrics[TOKENS] = int(terms.sums[batch][TOKENS])
+        for name, weight in terms.weights[batch].items():
+            metrics[name] = terms.sums[batch][name] / (weight or 1)
+        return {name: metrics.get(name, 0.0) for name in self._names}  # TRL, too, logs 0 for a mean over nothing
 
     def record(self, metrics: Numbers) -> None:
         """Leave in the trainer what its `compute_loss` would have for a batch with these metrics."""
@@ -116,14 +143,3 @@ def sizes_of(inputs: Mapping[str, Any], samples: int, labels: Count | None) -> d
         sizes["rejected tokens"] = int(predicted[pairs:].sum())
         sizes["completion tokens"] = sizes["chosen tokens"] + sizes["rejected tokens"]
     return sizes
-
-
-def _combined(rule: str, measured: Sequence[tuple[Numbers, float]]) -> float:
-    values = [value for _, value in measured]
-    if rule == "min":
-        return min(values, default=0.0)
-    if rule == "max":
-        return max(values, default=0.0)
-    weights = [sizes.get(rule, sizes["samples"]) for sizes, _ in measured]
-    total = sum(weight * value for weight, value in zip(weights, values, strict=True))
-    return total / (sum(weights) or 1)  # TRL, too, logs 0 for a mean over nothing

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -16,8 +16,8 @@ from pipeline.api.hf_trainer.gradients import UpdateGradients
 from pipeline.api.hf_trainer.loss import TrainerLoss
 from pipeline.api.hf_trainer.loss_mean import Mean, MeanTest
 from pipeline.api.hf_trainer.peers import Peers
-from pipeline.api.hf_trainer.step_report import StepReport, StepSummary, summarise
-from pipeline.api.hf_trainer.trl_metrics import Numbers, sizes_of
+from pipeline.api.hf_trainer.step_report import StepReport
+from pipeline.api.hf_trainer.trl_metrics import MetricTerms, Numbers, sizes_of
 from pipeline.api.lockstep import checksum
 from pipeline.api.loop_job import LoopJob
 from pipeline.cluster.world import World
@@ -109,15 +109,14 @@ class Updates:
 
     def join(self, step: Step, data: TrainingData, update: LocalUpdate) -> float:
         """Return the loss of the global batches, and give the trainer their records."""
-        report = self._report(step, update.parts, update.loss, update.metrics)
-        summary = StepSummary(*self._peers.combine(report, partial(summarise, trl_metrics=self._loss.trl_metrics)))
-        self.live = summary.live
-        self._record(summary)
-        if summary.batches_differ and not self.data_differ:
+        report = self._peers.agree(self._report(step, update))
+        self.live = sorted(report.live)
+        self._record(report)
+        if report.checksum is None and not self.data_differ:
             problem = self._judge(data).refusal
             if problem:
                 self._peers.warn_once(problem)  # a refusal now would lose the steps so far
-        return summary.loss
+        return report.weighted_loss / (report.weight or 1.0)
 
     def _own_parts(self, step: Step) -> list[Part]:
         """Return this pipeline's micro-batches."""
@@ -147,33 +146,49 @@ class Updates:
         division = replace(self._division, parts=count * growth)
         return division.microbatches(step, lambda size: shares(range(size), sizes)[pipeline], self._microbatch_numbers)
 
-    def _report(self, step: Step, parts: Sequence[Part], loss: float, metrics: Mapping[int, Numbers]) -> StepReport:
-        weight = None
-        sizes: list[tuple[int, int, Numbers]] = []
+    def _report(self, step: Step, update: LocalUpdate) -> StepReport:
+        weight = 0.0
         if self._world.stage == 0:
-            weight = sum(float(part.microbatch["weight"]) for part in parts)
-            for part in parts:
-                if self._loss.trl_metrics is not None and part.batch is not None:
-                    part_sizes = sizes_of(part.microbatch["inputs"], part.samples, self._labels)
-                    sizes.append((int(part.microbatch["number"]), part.batch, part_sizes))
+            weight = sum(float(part.microbatch["weight"]) for part in update.parts)
+        terms = self._metric_terms(update)
         return StepReport(
-            pipeline=self._world.pipeline,
-            loss=loss,
-            weight=weight,
             checksum=checksum(tensors_in(sorted(step.batches[0].inputs.items())), limit=_CHECKED_ELEMENTS),
-            left_out=sorted(self._loss.left_out),
-            sizes=sizes,
-            metrics=list(metrics.items()),
+            left_out=frozenset(self._loss.left_out),
+            live=frozenset({self._world.pipeline}),
+            weighted_loss=update.loss * weight if weight else 0.0,  # the mean of nothing may be NaN
+            weight=weight,
+            metric_sums=terms.sums,
+            metric_weights=terms.weights,
+            metric_minima=terms.minima,
+            metric_maxima=terms.maxima,
         )
 
-    def _record(self, summary: StepSummary) -> None:
+    def _metric_terms(self, update: LocalUpdate) -> MetricTerms:
+        """Return this pipeline's part of TRL's metrics on its first stage, and no terms on the others."""
+        terms = MetricTerms()
+        trl_metrics = self._loss.trl_metrics
+        if trl_metrics is None:
+            return terms
+        by_number = dict(self._loop.worker.collectives.from_last_stage(list(update.metrics.items())))
+        if self._world.stage != 0:
+            return terms
+        for part in update.parts:
+            if part.batch is not None:
+                sizes = sizes_of(part.microbatch["inputs"], part.samples, self._labels)
+                values = by_number.get(int(part.microbatch["number"]), {})
+                trl_metrics.add(terms, part.batch, sizes, values)
+        return terms
+
+    def _record(self, report: StepReport) -> None:
         """Give the trainer what its `compute_loss` would have recorded, and warn of what is missing."""
-        if self._loss.trl_metrics is not None:
-            for metrics in summary.trl_metrics:
-                self._loss.trl_metrics.record(metrics)
-        self._loss.left_out.update(summary.left_out)
-        if summary.left_out:
-            names = ", ".join(f"self.{name}" for name in summary.left_out)
+        trl_metrics = self._loss.trl_metrics
+        if trl_metrics is not None:
+            terms = MetricTerms(report.metric_sums, report.metric_weights, report.metric_minima, report.metric_maxima)
+            for batch in sorted(terms.sums):
+                trl_metrics.record(trl_metrics.of_batch(terms, batch))
+        self._loss.left_out.update(report.left_out)
+        if report.left_out:
+            names = ", ".join(f"self.{name}" for name in sorted(report.left_out))
             self._peers.warn_once(
                 f"what compute_loss records in training ({names}) is undone, and left out of the log with all else "
                 "that the subclass's log() adds in training, since it runs on parts of a batch and ends on the last "
@@ -200,9 +215,8 @@ class Updates:
     def _judge(self, data: TrainingData) -> Verdict:
         source = None if self._loop.worker.collectives.is_elastic else self._peers.batch_group.source
         description = data.describe_loop() | data.describe_samples()
-        verdict = Verdict(
-            *self._peers.combine(description, partial(judge, source=source, pipelines=self._world.num_pipelines))
-        )
+        decide = partial(judge, source=source, pipelines=self._world.num_pipelines)
+        verdict = Verdict(*self._peers.decide_on_lowest(description, decide))
         if verdict.warning is not None:
             self._peers.warn_once(verdict.warning)
         self._verdict = verdict

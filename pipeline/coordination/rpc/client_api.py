@@ -148,9 +148,9 @@ class ClientApi(ABC):
 
         Args:
             scope: "stage" (its replicas; in unequal pipelines, counted from the last), "pipeline" or "all".
-            fold: "nothing" (a barrier), "all", "any", "alike" (all values are equal and not None), "sum" (of dicts of
-                numbers), or "given" (the value that is not None). With "rows to first" and "rows to speaker", the first
-                rank or the last of the first pipeline receives all values by rank, and the others None.
+            fold: "nothing" (a barrier), "record" (see `pipeline.core.agreement`) or "given" (the value that is not
+                None). With "rows to first" and "rows to speaker", the first rank or the last of the first pipeline
+                receives all values by rank, and the others None.
         """
         return self.ask(GatherValue(key, value, scope, fold))  # type: ignore[arg-type]
 

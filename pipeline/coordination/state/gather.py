@@ -1,6 +1,6 @@
 """Gathers: every worker of a scope contributes a value, and all receive one reduced result.
 
-    fold "all"             2: True   3: False   5: True    ──► all: False
+    fold "record"          2: [4]    3: [1]     5: [2]      ──► all: [7], as `core/agreement.py` folds it
     fold "rows to first"   2: 0.9    3: 0.8     (5 is lost) ──► 2: {2: 0.9, 3: 0.8}    the others: None
 
 The members are the workers that are live at the first contribution. One that is lost later is removed, and one that
@@ -21,7 +21,6 @@ from pipeline.core.agreement import fold_records
 
 HISTORY_SIZE = 256  # finished gathers; the oldest are forgotten
 MAX_WAITING = 64  # gathers that one worker may wait for at a time
-MAX_INT = 1 << 1000  # larger integers overflow a float
 
 Values = Mapping[int, Any]  # worker rank -> its contribution
 
@@ -45,15 +44,6 @@ class GatherResult(NamedTuple):
     requesters: tuple[tuple[Requester, int], ...]  # with their ranks
 
 
-def add_up(values: Iterable[Mapping[str, float]]) -> dict[str, float]:
-    """Sum dicts of numbers key by key, in order; a missing key counts as 0."""
-    sums: dict[str, float] = {}
-    for row in values:
-        for name, value in row.items():
-            sums[name] = sums.get(name, 0.0) + value
-    return sums
-
-
 def logging_rank(ranks: Iterable[int], stages: int) -> int:
     """Return the last stage of the first pipeline among `ranks`, or the lowest rank if there is no last stage."""
     ranks = sorted(ranks)
@@ -68,23 +58,19 @@ def _fold_records(messages: list[Any]) -> list[Any] | None:
         return None
 
 
-class Fold(NamedTuple):
-    """A reduction: `value` computes the common result; `receiver(ranks, stages)` picks a rank to get all values."""
+class Reduction(NamedTuple):
+    """`value` computes the common result; `receiver(ranks, stages)` picks a rank to get all values."""
 
     value: Callable[[list[Any]], Any] = lambda values: None
     receiver: Callable[[Iterable[int], int], int] | None = None
 
 
-FOLDS: Mapping[str, Fold] = {
-    "nothing": Fold(),  # a barrier
-    "record": Fold(_fold_records),
-    "all": Fold(all),
-    "any": Fold(any),
-    "alike": Fold(lambda values: all(value is not None and value == values[0] for value in values)),
-    "sum": Fold(add_up),
-    "given": Fold(lambda values: next((value for value in values if value is not None), None)),  # the lowest rank's
-    "rows to first": Fold(receiver=lambda ranks, stages: min(ranks)),
-    "rows to speaker": Fold(receiver=logging_rank),
+FOLDS: Mapping[str, Reduction] = {
+    "nothing": Reduction(),  # a barrier
+    "record": Reduction(_fold_records),
+    "given": Reduction(lambda values: next((value for value in values if value is not None), None)),  # a broadcast
+    "rows to first": Reduction(receiver=lambda ranks, stages: min(ranks)),
+    "rows to speaker": Reduction(receiver=logging_rank),
 }
 
 
@@ -94,13 +80,7 @@ def rejection(fold: str, value: Any) -> str | None:
         return f"a gather needs a fold of {', '.join(FOLDS)}"
     if fold == "record" and _fold_records([value]) is None:
         return "a record needs a fold for each field, and values that suit it"
-    if fold == "sum" and not (isinstance(value, dict) and all(map(_is_summable, value.values()))):
-        return "a sum needs numbers by their names"
     return None
-
-
-def _is_summable(value: Any) -> bool:
-    return type(value) is float or (type(value) is int and abs(value) < MAX_INT)
 
 
 @dataclass

@@ -8,7 +8,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from math import nan
-from typing import Any, Protocol, cast
+from typing import Annotated, Any, NamedTuple, Protocol, cast
 
 from torch import Tensor
 
@@ -16,6 +16,7 @@ from pipeline.coordination.rpc.client_api import ClientApi
 from pipeline.coordination.rpc.errors import JobOver
 from pipeline.coordination.rpc.messages import Hello, JobRules
 from pipeline.core.actions import Action, Handlers, Op
+from pipeline.core.agreement import Fold
 from pipeline.core.peers import server
 from pipeline.errors import CoordinatorLost, Fenced, PeerOverdue, TooFewReplicas
 from pipeline.hetero.emulator.device import EmulatedDevice
@@ -37,6 +38,7 @@ from pipeline.replicas.parameter_server.health_check import watch
 from pipeline.replicas.parameter_server.recovery import ServerRecovery
 from pipeline.replicas.protocol import Replicas
 from pipeline.replicas.sections import SectionMixer
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 from pipeline.report.event_log import EventLog
 from pipeline.schedules.orders import Program, schedule_of
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -81,6 +83,10 @@ class Simulation(Protocol):
     def ended(self) -> None: ...
     def left(self, worker: VirtualWorker, seconds: float) -> None: ...
     def timed_out(self, worker: VirtualWorker, error: PeerOverdue) -> None: ...
+
+
+class _Leaving(NamedTuple):
+    seconds_by_team: Annotated[dict[int, float], Fold.SUM]
 
 
 class _Left(Exception):
@@ -461,8 +467,15 @@ class VirtualWorker:
 
     def _vote_and_checkpoint(self, replicas: ElasticReplicas, live: int) -> None:
         """Signalled teams leave after the checkpoint, unless no other would remain."""
-        fault, self._interrupt, team = self._interrupt, None, str(self.place.pipeline // self.job.team)
-        leaving = replicas.vote({team: fault.seconds} if fault and fault.kind == "signalled" else {}) or {}
+        fault = self._interrupt
+        self._interrupt = None
+        team = self.place.pipeline // self.job.team
+        vote = _Leaving({})
+        if fault and fault.kind == "signalled":
+            vote = _Leaving({team: fault.seconds})
+        leaving = {}
+        with suppress(*DEFERRED_ERRORS):  # all stages meet them again in the next segment
+            leaving = self.elastic_group.agree(vote).seconds_by_team
         batches = self.segments.sync_points[replicas.segment]
 
         def write() -> None:

@@ -2,9 +2,9 @@
 
     weight, gradient, state  --copy-->  float32  --optimizer.step()-->  --stochastic rounding-->  weight, state
 
-The state is rounded in the same way, since bfloat16 would also drop the decay of Adam's second moment. Parameters are cut
-into slices, and one bucket of slices is in float32 at a time. A bucket takes the same few operator calls however many
-slices it has, and the results do not depend on which slices share one.
+The state is rounded in the same way, since bfloat16 would also drop the decay of Adam's second moment. Parameters
+are cut into slices, and one bucket of slices is in float32 at a time. A bucket takes the same few operator calls
+however many slices it has, and the results do not depend on which slices share one.
 """
 
 from __future__ import annotations

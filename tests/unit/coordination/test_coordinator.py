@@ -38,6 +38,7 @@ from pipeline.coordination.state.handlers import HANDLERS
 from pipeline.coordination.state.job import JobState
 from pipeline.coordination.state.membership import Requester
 from pipeline.errors import CoordinatorLost, Fenced, PeerLost, PeerTimeout, TooFewReplicas, UserError
+from tests.unit.coordination.test_state_machine import record
 
 KEY = bytes(range(32))
 SOON_S = 20.0  # far longer than anything here takes
@@ -201,8 +202,8 @@ def test_many_clients_in_one_process() -> None:
         assert {group.members for group in groups} == {tuple(range(8))}
         rows = results([client.gather("x", n, "all", "rows to first") for n, client in enumerate(clients)])
         assert rows == [dict(enumerate(range(32))), *[None] * 31]
-        sums = results([client.gather("x", {"n": n}, "all", "sum") for n, client in enumerate(clients)])
-        assert sums == [{"n": sum(range(32))}] * 32
+        sums = results([client.gather("x", record("sum", n), "all", "record") for n, client in enumerate(clients)])
+        assert sums == [[sum(range(32))]] * 32
 
 
 class Sing(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from pipeline.coordination.rpc.codec import Malformed
-from tests.unit.coordination.test_state_machine import Job
+from tests.unit.coordination.test_state_machine import Job, record
 
 WORKERS = [[0, 0], [0, 1]]
 ENDPOINTS = {(0, 0): ["a:0", "a:1"], (1, 0): ["b:0"], (1, 1): ["c:1"]}
@@ -34,8 +34,8 @@ def test_groups_form_by_section_and_the_last_stages_gather_together():
     first, second = (job.send("ready", 0, step=1, scope="", section=section) for section in range(2))
     job.send("ready", 1, 1, step=1, scope="", section=1)
     assert job.members(first) is None and job.members(second) == [0, 1]
-    sums = [job.gather(*place, scope="stage", fold="sum", value={"loss": 1.5}) for place in ((0, 0), (1, 1))]
-    assert [job.reply(each)["value"] for each in sums] == [{"loss": 3.0}] * 2
+    sums = [job.gather(*place, scope="stage", fold="record", value=record("sum", 1.5)) for place in ((0, 0), (1, 1))]
+    assert [job.reply(each)["value"] for each in sums] == [[3.0]] * 2
 
 
 def test_other_sections_than_the_jobs_are_refused():

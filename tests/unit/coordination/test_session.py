@@ -87,7 +87,7 @@ def test_delayed_group_reply_keeps_the_generations_it_was_formed_with(rejoins: b
     assert [network.answers[one][0].generations for one in asked] == [{0: 0, 1: 1, 2: 0}] * 3
 
 
-@pytest.mark.parametrize("message", [JoinGroup(1, ""), AwaitClock(0), GatherValue("key", True, "all", "all")])
+@pytest.mark.parametrize("message", [JoinGroup(1, ""), AwaitClock(0), GatherValue("key", True, "all", "given")])
 def test_replies_after_a_reconnect_wait_for_missed_membership_changes(message: Message) -> None:
     network = Network(3)
     network.lose(1)

@@ -24,6 +24,11 @@ def wire(message: Message) -> bytes:
     return json.dumps(message, default=asdict).encode()
 
 
+def record(fold: str, value: Any) -> dict[str, Any]:
+    """Return the message of a record with one field."""
+    return {"record": "R", "folds": [fold], "values": [value]}
+
+
 class Job:
     """A state machine and fake workers that send numbered requests and record all that they receive."""
 
@@ -98,7 +103,7 @@ class Job:
         return self.reply(self.send("batch", pipeline, stage, segment=segment, k=k))
 
     def gather(self, pipeline: int, stage: int = 0, /, **fields: Any) -> int:
-        return self.send("gather", pipeline, stage, **{"key": "x", "scope": "all", "fold": "all", **fields})
+        return self.send("gather", pipeline, stage, **{"key": "x", "scope": "all", "fold": "given", **fields})
 
     def members(self, number: int) -> list[int] | None:
         reply = self.reply(number)
@@ -186,7 +191,7 @@ def test_forwarded_values_reach_only_the_last_stage_of_the_first_live_pipeline()
         {"type": "ready", "g": 0, "n": 99},
         {"type": "ready", "g": 0, "n": 99, "step": "one", "scope": ""},
         {"type": "ready", "g": 0, "n": True, "step": 1, "scope": ""},
-        {"type": "gather", "g": 0, "n": 99, "key": "x", "scope": "moon", "fold": "all", "value": 1},
+        {"type": "gather", "g": 0, "n": 99, "key": "x", "scope": "moon", "fold": "given", "value": 1},
         {"type": "suspect", "g": 0, "n": 99, "pipeline": 9},
         {"type": "hello", "n": 1, "rules": {}},
     ],
@@ -293,11 +298,11 @@ def test_last_team_gets_the_longer_heartbeat_timeout_too() -> None:
 def test_loss_notifies_all_workers_and_unblocks_their_requests() -> None:
     job = Job(stages=2, pipelines=3).start().begin(0)
     waiting = [job.ready(0), job.ready(2)]
-    value = job.gather(0, value={"n": 5}, scope="stage", fold="sum")
-    other = job.gather(2, value={"n": 6}, scope="stage", fold="sum")
+    value = job.gather(0, value=record("sum", {"n": 5}), scope="stage", fold="record")
+    other = job.gather(2, value=record("sum", {"n": 6}), scope="stage", fold="record")
     job.lose(1, "killed")
     assert [job.members(number) for number in waiting] == [[0, 2], [0, 2]]
-    assert job.reply(value)["value"] == job.reply(other)["value"] == {"n": 11}  # type: ignore[index]
+    assert job.reply(value)["value"] == job.reply(other)["value"] == [{"n": 11}]  # type: ignore[index]
     assert [len(job.pushes("lost", pipeline, stage)) for pipeline in (0, 2) for stage in (0, 1)] == [1, 1, 1, 1]
     assert len(job.pushes("fenced", 1, 0)) == len(job.pushes("fenced", 1, 1)) == 1
 
@@ -364,7 +369,7 @@ def test_requests_of_an_old_generation_are_fenced() -> None:
         "ready": {"step": 1, "scope": ""},
         "final": {"segment": 0, "attempt": 0},
         "begin": {"segment": 7, "first": 0, "stop": 1},
-        "gather": {"key": "x", "value": 1, "scope": "all", "fold": "all"},
+        "gather": {"key": "x", "value": 1, "scope": "all", "fold": "given"},
         "state source": {"not_from": -1},
         "refreshed": {},
     }.items():
@@ -565,10 +570,12 @@ def test_join_is_deferred_between_segments() -> None:
     others = [job.final(pipeline, 1) for pipeline in (0, 1)]
     assert job.members(others[0]) == [0, 1]  # as at stage 0
     job.begin(1, 5, 10, but=1)
-    late = job.gather(1, key="score/0", value={"n": 1}, scope="stage", fold="sum")  # still in segment 0
+    late = job.gather(
+        1, key="score/0", value=record("sum", {"n": 1}), scope="stage", fold="record"
+    )  # still in segment 0
     assert not any(map(job.reply, numbers))
-    reply = job.gather(0, key="score/0", value={"n": 2}, scope="stage", fold="sum")
-    assert job.reply(reply)["value"] == job.reply(late)["value"] == {"n": 3}  # type: ignore[index]
+    reply = job.gather(0, key="score/0", value=record("sum", {"n": 2}), scope="stage", fold="record")
+    assert job.reply(reply)["value"] == job.reply(late)["value"] == [{"n": 3}]  # type: ignore[index]
     job.begin(1, 5, 10)
     for number in numbers:
         welcome = job.reply(number)
@@ -726,13 +733,10 @@ def test_gather_completes_when_all_members_have_contributed(scope: str, members:
     ("fold", "values", "value"),
     [
         ("nothing", ["x", 1, None], None),
-        ("all", [True, False, True], False),
-        ("all", [True, True, True], True),
-        ("any", [False, True, False], True),
-        ("sum", [{"n": 1, "loss": 0.5}, {"n": 2}, {"n": 4, "loss": 0.25}], {"n": 7, "loss": 0.75}),
-        ("alike", [[0], [0], [0]], True),
-        ("alike", [[0], [0], []], False),
-        ("alike", [[], None, []], False),
+        ("record", [record("all", value) for value in (True, False, True)], [False]),
+        ("record", [record("sum", value) for value in ({"n": 1}, {"m": 2}, {"n": 4})], [{"n": 5, "m": 2}]),
+        ("record", [record("sum", 1), record("any", True), record("sum", 1)], None),
+        ("record", [record("min", value) for value in (1, "1", [1])], None),
         ("given", [None, [4, 6], None], [4, 6]),
         ("given", [None, None, None], None),
     ],
@@ -756,7 +760,16 @@ def test_logging_rank_is_the_last_stage_of_the_first_live_pipeline() -> None:
     assert [rank for rank, _ in job.reply(numbers[1, 1])["rows"]] == [2, 3, 4, 5]  # type: ignore[index]
 
 
-@pytest.mark.parametrize("fields", [{"fold": "rows"}, {"fold": "sum"}, {"fold": "sum", "value": {"n": "1"}}])
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"fold": "rows"},
+        {"fold": "record"},
+        {"fold": "record", "value": record("sum", {"n": "1"})},
+        {"fold": "record", "value": record("sum", 1 << 2000)},
+        {"fold": "record", "value": record("mean", 1)},
+    ],
+)
 def test_a_value_that_cannot_be_folded_is_refused(fields: dict[str, Any]) -> None:
     job = Job().start()
     assert job.error(job.gather(0, **{"value": 1, **fields})) == "refused"
@@ -767,14 +780,14 @@ def bytes_received(job: Job, worker: bytes) -> int:
     return sum(len(json.dumps(message, separators=(",", ":"))) for message in job.received.get(worker, []))
 
 
-@pytest.mark.parametrize("fold", ["nothing", "all", "any", "sum", "given", "rows to first", "rows to speaker"])
+@pytest.mark.parametrize("fold", ["nothing", "record", "given", "rows to first", "rows to speaker"])
 def test_gather_traffic_grows_linearly_with_the_workers(fold: str) -> None:
     through = {}
     for workers in (16, 32, 64):
         job = Job(stages=2, pipelines=workers // 2).start()
         job.received.clear()
         for rank in range(workers):
-            value: Any = {"a value of some length": 0.125} if fold == "sum" else "x" * 1000
+            value: Any = record("sum", {"a value of some length": 0.125}) if fold == "record" else "x" * 1000
             if fold == "given" and rank:
                 value = None
             job.gather(*divmod(rank, 2), value=value, fold=fold)
@@ -845,11 +858,11 @@ def test_gather_of_a_lost_pipeline_is_fenced(scope: str, knows: bool) -> None:
 def test_gather_result_does_not_change_for_a_late_contribution() -> None:
     job = Job(pipelines=3).start().begin(0)
     for pipeline in (0, 1):
-        job.gather(pipeline, value={"n": 1}, fold="sum")
+        job.gather(pipeline, value=record("sum", {"n": 1}), fold="record")
     job.lose(2)
     rejoin(job, 2)
-    late = job.gather(2, value={"n": 1}, fold="sum")
-    assert job.reply(late)["value"] == {"n": 2}  # type: ignore[index]
+    late = job.gather(2, value=record("sum", {"n": 1}), fold="record")
+    assert job.reply(late)["value"] == [{"n": 2}]  # type: ignore[index]
 
 
 def test_gather_timeout_names_the_missing_workers() -> None:
@@ -911,9 +924,9 @@ def random_event(job: Job, rng: random.Random, incarnations: dict[int, int], ask
         "begin": {"segment": segment, "first": 10 * segment, "stop": 10 * segment + 10},
         "gather": {
             "key": "x",
-            "value": 1,
+            "value": record("sum", 1),
             "scope": rng.choice(["stage", "pipeline", "all"]),
-            "fold": rng.choice(["nothing", "all", "given", "rows to first", "rows to speaker"]),
+            "fold": rng.choice(["nothing", "record", "given", "rows to first", "rows to speaker"]),
         },
         "first": {"key": "x", "value": 1, "segment": segment},
         "state source": {"not_from": -1},

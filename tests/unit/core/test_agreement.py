@@ -24,6 +24,7 @@ class Everything(NamedTuple):
     stops: Annotated[bool, Fold.ANY] = False
     is_ready: Annotated[bool, Fold.ALL] = True
     main: Annotated[Place | None, Fold.MIN] = None
+    reward: Annotated[float | None, Fold.MAX] = None
     places: Annotated[frozenset[Place], Fold.UNION] = frozenset()
     name: Annotated[str | None, Fold.SAME] = None
     digests: Annotated[dict[int, str | None], Fold.SAME] = {}  # noqa: RUF012
@@ -55,6 +56,7 @@ def agreed(*records: Any) -> Any:
         ("is_ready", [True, True], True),
         ("main", [Place(True, 0), None, Place(False, 10), Place(False, 9)], Place(False, 9)),
         ("main", [None, None], None),
+        ("reward", [-2.0, None, -1.0], -1.0),
         ("places", [{Place(True, 1)}, frozenset(), {Place(True, 1)}], frozenset({Place(True, 1)})),
         ("name", ["a", "a"], "a"),
         ("name", ["a", "a", "b"], None),

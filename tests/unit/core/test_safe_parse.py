@@ -95,7 +95,8 @@ ODD = (
     float("inf"),
     "",
     "all",
-    "any",
+    "given",
+    "record",
     [],
     [["a"]],
     {},
@@ -107,7 +108,7 @@ KINDS = (
     "ping", "?",
 )  # fmt: skip
 FIELDS: dict[str, Any] = {
-    **HELLO, "g": 0, "a": 0, "segment": 0, "k": 0, "step": 1, "scope": "all", "key": "k", "fold": "any", "value": 1,
+    **HELLO, "g": 0, "a": 0, "segment": 0, "k": 0, "step": 1, "scope": "all", "key": "k", "fold": "given", "value": 1,
     "attempt": 0, "not_from": -1, "done": 0,
 }  # fmt: skip
 
