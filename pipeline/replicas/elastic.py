@@ -545,13 +545,6 @@ class ElasticReplicas:
             raise Fenced("the other pipelines have continued without this one")
         return len(self._live), list(self._live).index(self._group.pipeline)
 
-    def vote(self, votes: dict[str, float]) -> dict[str, float] | None:
-        """Sum the votes of all live ranks; None after an error, which all stages meet again in the next segment."""
-        with suppress(*DEFERRED_ERRORS):
-            summed: dict[str, float] = self._group.gather("votes", votes, scope="all", fold="sum")
-            return summed
-        return None
-
     def leave(self) -> None:
         """Leave at a sync point a job that continues, so that the others need not wait for a missed heartbeat."""
         with suppress(*DEFERRED_ERRORS):

@@ -79,13 +79,14 @@ class FitLoop(Worker):
 
     def _make_lr_scheduler(self) -> LRScheduler | UserLRScheduler:
         user_optimizer = self.stage.user_optimizer
-        add_up = self.collectives.sum_over_all
         if user_optimizer is not None and user_optimizer.lr_factors is None:
-            return UserLRScheduler(user_optimizer, self.plan, self.task, add_up=add_up, guard=self.guard)
+            return UserLRScheduler(user_optimizer, self.plan, self.task, collectives=self.collectives, guard=self.guard)
         factor = 1.0
         if user_optimizer is not None and user_optimizer.lr_factors:
             factor = user_optimizer.lr_factors[0]
-        return LRScheduler(self.plan, self.task, pipelines=self.world.num_pipelines, add_up=add_up, first_group=factor)
+        return LRScheduler(
+            self.plan, self.task, pipelines=self.world.num_pipelines, collectives=self.collectives, first_group=factor
+        )
 
     @property
     @override

@@ -8,21 +8,26 @@ validations, so that a pipeline that missed one cannot keep a different learning
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Collection
+from typing import Annotated, NamedTuple
 
+from pipeline.core.agreement import Fold
+from pipeline.replicas.collectives import Collectives
 from pipeline.train.lr.plateau import PATIENCE, Plateau
 from pipeline.train.lr.schedules import STEP_FACTOR, make_learning_rate, with_scaled_lr
 from pipeline.train.plan import RunPlan, Task
 from pipeline.train.saving.stateful import PlateauState, Stateful
 
-STATE_PREFIX = "plateau "  # prefix of the keys that carry a rank's plateau state through the sum
+
+class _Validation(NamedTuple):
+    sums: Annotated[dict[str, float], Fold.SUM]
+    plateaus: Annotated[frozenset[Plateau], Fold.UNION]
 
 
 class LRScheduler:
     """Maps the number of an update, from 0, to its learning rate.
 
     Args:
-        add_up: sums each value over all ranks; a collective.
         first_group: the rate of the optimiser's first group, as a multiple of the schedule's.
 
     Attributes:
@@ -35,14 +40,14 @@ class LRScheduler:
         task: Task,
         *,
         pipelines: int,
-        add_up: Callable[[dict[str, float]], dict[str, float]],
+        collectives: Collectives,
         first_group: float = 1.0,
     ) -> None:
         self._first_group = first_group
         self._settings = plan.settings
         self._step_schedule = plan.steps
         self._means = task.criterion.means
-        self._add_up = add_up
+        self._collectives = collectives
         steps = plan.steps.total_updates - plan.steps.shift
         self._schedule = make_learning_rate(
             with_scaled_lr(plan.settings, pipelines=pipelines),
@@ -68,10 +73,11 @@ class LRScheduler:
         """Pass in this rank's validation sums; a collective. Return a message if the learning rate falls, else ""."""
         if not self.stateful or not self._counts_for_plateau(batches):
             return ""
-        state_key = STATE_PREFIX + json.dumps(self._state.plateau)
-        previous, total = agreed(self._add_up({**sums, state_key: 1.0}))
+        local = _Validation(sums, frozenset({self._state.plateau}))
+        total, plateaus = self._collectives.agree(local, if_cut_off=local)
         if not total:  # this rank is fenced, and will copy another replica's state
             return ""
+        previous = most_advanced(plateaus)
         patience = PATIENCE if self._settings.lr_patience is None else self._settings.lr_patience
         factor = self._settings.lr_factor or STEP_FACTOR
         loss = self._means(total)["loss"]
@@ -90,13 +96,11 @@ class LRScheduler:
         return step_schedule.updates_after(batches) - step_schedule.shift >= warmup
 
 
-def agreed(added: dict[str, float]) -> tuple[Plateau, dict[str, float]]:
-    """Split the sums over all ranks into the plateau state with the most validations, and the validation's sums.
+def most_advanced(plateaus: Collection[Plateau]) -> Plateau:
+    """Return the state with the most validations.
 
-    >>> agreed({"plateau [9, 1.0, 2, 0.5]": 1, "plateau [10, 0.1, 0, 0.5]": 3, "loss": 7.0})
-    (Plateau(seen=10, scale=0.1, waited=0, best=0.5), {'loss': 7.0})
+    >>> most_advanced({Plateau(9, 1.0, 2, 0.5), Plateau(10, 0.1, 0, 0.5)})
+    Plateau(seen=10, scale=0.1, waited=0, best=0.5)
     """
-    state_keys = sorted(name for name in added if name.startswith(STATE_PREFIX))  # so that all ranks break ties alike
-    plateaus = [Plateau(*json.loads(key.removeprefix(STATE_PREFIX))) for key in state_keys]
-    sums = {name: value for name, value in added.items() if not name.startswith(STATE_PREFIX)}
-    return max(plateaus, key=lambda plateau: plateau.seen), sums
+    in_order = sorted(plateaus, key=json.dumps)  # so that all ranks break ties alike
+    return max(in_order, key=lambda plateau: plateau.seen)

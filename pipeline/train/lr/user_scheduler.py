@@ -20,13 +20,15 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from fractions import Fraction
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 from torch.optim.lr_scheduler import CosineAnnealingLR, OneCycleLR, ReduceLROnPlateau
 
+from pipeline.core.agreement import Fold
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.loading.sampler import ENDLESS
+from pipeline.replicas.collectives import Collectives
 from pipeline.stage.json_state import decode, encode
 from pipeline.stage.optim.bound import BoundOptimizer, set_rate
 from pipeline.train.plan import RunPlan, Task
@@ -34,7 +36,7 @@ from pipeline.train.saving.stateful import Stateful, ValuesOnly
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-STATE_PREFIX = "plateau "  # prefix of the keys that carry a rank's plateau state through the sum
+
 PLATEAU_FIELDS = ("last_epoch", "best", "num_bad_epochs", "cooldown_counter")
 REMEMBERED_RATES = 256  # the log asks for the rates of recent updates only
 SCHEDULED_OPTIONS = ("lr", "initial_lr", "max_lr", "min_lr", "momentum", "betas", "max_momentum", "base_momentum")
@@ -54,11 +56,20 @@ class Pace(NamedTuple):
         return (update - self.first) * self.steps // self.updates
 
 
+class _PlateauState(NamedTuple):
+    fields: tuple[Any, ...]  # the values of `PLATEAU_FIELDS`
+    rates: tuple[float, ...]
+
+
+class _Validation(NamedTuple):
+    sums: Annotated[dict[str, float], Fold.SUM]
+    states: Annotated[frozenset[_PlateauState], Fold.UNION]
+
+
 class UserLRScheduler(ValuesOnly):
     """Takes the place of `LRScheduler` for an optimiser object, with or without a scheduler.
 
     Args:
-        add_up: sums each value over all ranks; a collective.
         guard: held while the state changes, which another thread may copy for a joining replica.
 
     Raises:
@@ -75,14 +86,14 @@ class UserLRScheduler(ValuesOnly):
         plan: RunPlan,
         task: Task,
         *,
-        add_up: Callable[[dict[str, float]], dict[str, float]],
+        collectives: Collectives,
         guard: AbstractContextManager[Any],
     ) -> None:
         self._optimizer = bound.optimizer
         self._scheduler = bound.scheduler
         self._step_schedule = plan.steps
         self._means = task.criterion.means
-        self._add_up = add_up
+        self._collectives = collectives
         self._guard = guard
         self._update = 0  # the update that the groups' rates are for
         self._steps = 0  # that the scheduler has made
@@ -146,17 +157,17 @@ class UserLRScheduler(ValuesOnly):
         scheduler = self._scheduler
         if not isinstance(scheduler, ReduceLROnPlateau) or not self._step_schedule.validation_due(batches):
             return ""
-        local_fields = [getattr(scheduler, field) for field in PLATEAU_FIELDS]
-        state_key = STATE_PREFIX + json.dumps([*local_fields, self._group_rates()])
-        added = self._add_up({**sums, state_key: 1.0})
-        total = {name: value for name, value in added.items() if not name.startswith(STATE_PREFIX)}
+        local_fields = tuple(getattr(scheduler, field) for field in PLATEAU_FIELDS)
+        local_state = _PlateauState(local_fields, tuple(self._group_rates()))
+        local = _Validation(sums, frozenset({local_state}))
+        total, states = self._collectives.agree(local, if_cut_off=local)
         if not total:  # this rank is fenced, and will copy another replica's state
             return ""
         # A pipeline that has missed a validation continues from the state of one that has not.
-        states = [json.loads(key.removeprefix(STATE_PREFIX)) for key in added.keys() - total.keys()]
-        *fields, rates_before = max(states)  # the first field counts the validations
+        newest = max(states)  # the first field counts the validations
+        rates_before = list(newest.rates)
         with self._guard:
-            vars(scheduler).update(zip(PLATEAU_FIELDS, fields, strict=True))
+            vars(scheduler).update(zip(PLATEAU_FIELDS, newest.fields, strict=True))
             if rates_before != self._group_rates():
                 for group, rate in zip(self._optimizer.param_groups, rates_before, strict=True):
                     set_rate(group, rate)
