@@ -109,7 +109,7 @@ class Faults:
         folders = sorted(
             self._net.private(host).glob("*/snapshots/attempt-*"), key=lambda path: path.name.split(".")[1]
         )
-        return [path for folder in folders[-1:] for path in folder.glob("*.distcp")]
+        return [path for folder in folders[-1:] for path in folder.glob("*.safetensors")]
 
 
 def _environment(pid: int) -> bytes:

@@ -62,6 +62,7 @@ class SnapshotKeeper:
         self._last_seen: dict[str, Inventory] = {}  # also of hosts that are gone
         self._was_safe = False
         self._warned: set[str] = set()  # the hosts whose last copy has failed
+        self._unmigrated: set[str] = set()  # the hosts that could not convert their old snapshots
         self._closed = threading.Event()
 
     def __enter__(self) -> SnapshotKeeper:
@@ -189,6 +190,13 @@ class SnapshotKeeper:
     def _inventories(self) -> dict[str, Inventory]:
         inventories: dict[str, Inventory] = {}
         for host, reply in self._ask_all(self._alive(), INVENTORY, None, **{WAS_SAFE: self._was_safe}).items():
+            failure = reply.get("migration_failure")
+            if failure and host not in self._unmigrated:
+                self._unmigrated.add(host)
+                self._note(
+                    f"{host} cannot convert its snapshots of heturun 0.2.0: {failure}; they are kept, so fix that and "
+                    "start heturun there again"
+                )
             with suppress(AttributeError, KeyError, TypeError, ValueError):  # no inventory, so it counts as silent
                 inventories[host] = {SnapshotId.parse(name): set(parts) for name, parts in reply["held"].items()}
         self._last_seen |= inventories

@@ -7,6 +7,8 @@ Every stage writes its tensors independently, into a temporary directory that th
 merges their metadata, checks that it may still write, and renames the directory (`directory.py`), so a kill at any
 moment leaves the last good checkpoint. Tensors are named "model.<parameter>", "optim.<parameter>.<state>" or as the
 caller likes; each stage saves and loads only its own.
+
+The functions that read also take the folder of a snapshot, whose tensors are in the format of `tensor_files.py`.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystemWriter
 from torch.distributed.checkpoint.metadata import Metadata, TensorProperties, TensorStorageMetadata
 
-from pipeline.checkpointing import dcp_metadata
+from pipeline.checkpointing import dcp_metadata, tensor_files
 from pipeline.checkpointing.base_weights import BaseReader
 from pipeline.checkpointing.directory import (
     VALUES_FILE,
@@ -47,6 +49,7 @@ from pipeline.checkpointing.manifest import Manifest, from_text, to_text
 from pipeline.checkpointing.weight_files import Source
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.snapshots.frozen import INDEX_SUFFIX, left_out_of
+from pipeline.cluster.snapshots.records import TENSOR_INDEX_SUFFIX, is_tensor_file
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.io.atomic_write import (
     FileChecksum,
@@ -242,6 +245,21 @@ def _load(
     if unverified:
         _check_files(checkpoint, unverified)
         verified |= unverified
+    if any(map(is_tensor_file, needed_files)):
+        _read_snapshot_files(checkpoint, stored, wanted)
+    else:
+        read_files(checkpoint, stored, wanted)
+
+
+def _read_snapshot_files(snapshot: Path, stored: Metadata, wanted: Mapping[str, Tensor]) -> None:
+    index = dcp_metadata.to_index(stored)
+    with _reading(snapshot):
+        for name, tensor in tensor_files.read(snapshot, {name: index[name] for name in wanted}):
+            wanted[name].detach().copy_(tensor)
+
+
+def read_files(checkpoint: Path, stored: Metadata, wanted: Mapping[str, Tensor]) -> None:
+    """Fill the `wanted` tensors from verified .distcp files, which torch unpickles; raises `UserError`."""
     with _reading(checkpoint):
         state_dict_loader.load(
             {name: tensor.detach() for name, tensor in wanted.items()},
@@ -526,18 +544,25 @@ def _read_manifest(checkpoint: Path) -> Manifest:
 
 def _read_metadata(checkpoint: Path) -> Metadata:
     """Return the list of a checkpoint's tensors, including the frozen weights that a snapshot leaves out."""
-    indices = {name for name in _read_manifest(checkpoint).files if name.endswith(INDEX_SUFFIX)}
-    _check_files(checkpoint, {METADATA_FILE, *indices})
+    files = _read_manifest(checkpoint).files
+    frozen_indices = [name for name in files if name.endswith(INDEX_SUFFIX)]
+    tensor_indices = [name for name in files if name.endswith(TENSOR_INDEX_SUFFIX)]  # only a snapshot has them
+    _check_files(checkpoint, {*frozen_indices, *(tensor_indices or [METADATA_FILE])})
+    what = "its index" if tensor_indices else METADATA_FILE
     try:
-        metadata = dcp_metadata.read_metadata_file(checkpoint / METADATA_FILE)
+        if tensor_indices:
+            index = tensor_files.read_index(*(checkpoint / name for name in tensor_indices))
+            metadata = dcp_metadata.from_index(index)
+        else:
+            metadata = dcp_metadata.read_metadata_file(checkpoint / METADATA_FILE)
         for name, tensor in (left_out_of(checkpoint) or {}).items():
             item = TensorStorageMetadata(TensorProperties(getattr(torch, tensor.dtype)), torch.Size(tensor.shape), [])
             metadata.state_dict_metadata.setdefault(name, item)
         return metadata
     except OSError as error:
-        raise UserError(f"checkpoint {checkpoint}: {METADATA_FILE} cannot be read ({error.strerror})") from None
+        raise UserError(f"checkpoint {checkpoint}: {what} cannot be read ({error.strerror})") from None
     except ValueError as error:
-        raise UserError(f"checkpoint {checkpoint}: {METADATA_FILE} is refused: {error}") from None
+        raise UserError(f"checkpoint {checkpoint}: {what} is refused: {error}") from None
 
 
 def _check_wanted(checkpoint: Path, tensors: Metadata, wanted: Mapping[str, Tensor]) -> None:
@@ -556,7 +581,7 @@ def _check_wanted(checkpoint: Path, tensors: Metadata, wanted: Mapping[str, Tens
 
 def _check_files(checkpoint: Path, names: set[str]) -> None:
     files = _read_manifest(checkpoint).files
-    already_checked = _fetch_if_snapshot(checkpoint, names - {METADATA_FILE})
+    already_checked = _fetch_if_snapshot(checkpoint, names)
     for name in sorted(names - already_checked):
         path = checkpoint / name
         try:
@@ -607,7 +632,7 @@ def _reading(checkpoint: Path) -> Iterator[None]:
     except CheckpointException as failed:
         error, _ = next(iter(failed.failures.values()))
         raise UserError(f"checkpoint {checkpoint}: cannot be read: {first_line(error)}") from None
-    except (OSError, EOFError, RuntimeError, pickle.UnpicklingError) as error:
+    except (OSError, EOFError, RuntimeError, ValueError, pickle.UnpicklingError) as error:
         raise UserError(f"checkpoint {checkpoint}: cannot be read: {first_line(error)}") from None
 
 

@@ -22,6 +22,8 @@ from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import BytesStorageMetadata, Metadata, StorageMeta, TensorStorageMetadata
 from typing_extensions import override
 
+from pipeline.checkpointing.tensor_files import StoredTensor
+
 _LAYOUTS = {str(layout): layout for layout in (torch.strided, torch.sparse_coo)}
 
 
@@ -105,10 +107,10 @@ def serialize_metadata(tensors: Metadata) -> bytes:
     return pickle.dumps(tensors)
 
 
-def merge(by_stage: Mapping[int, Metadata], *, rename: bool = True) -> Metadata:
+def merge(by_stage: Mapping[int, Metadata]) -> Metadata:
     """Merge the stages' metadata; a tensor that several stages have is taken from the first.
 
-    Each stage wrote alone and so used the same file names, which `file_of` makes unique if `rename` is set.
+    Each stage wrote alone and so used the same file names, which `file_of` makes unique.
     """
     merged = Metadata(state_dict_metadata={}, planner_data={}, storage_data={}, storage_meta=StorageMeta())
     for stage, tensors in sorted(by_stage.items()):
@@ -119,9 +121,7 @@ def merge(by_stage: Mapping[int, Metadata], *, rename: bool = True) -> Metadata:
         for index, info in tensors.storage_data.items():
             if index.fqn not in new_names:
                 continue
-            if rename:
-                info = dataclasses.replace(info, relative_path=file_of(stage, info.relative_path))
-            merged.storage_data[index] = info
+            merged.storage_data[index] = dataclasses.replace(info, relative_path=file_of(stage, info.relative_path))
         merged.version = tensors.version
     return merged
 
@@ -133,6 +133,32 @@ def file_of(stage: int, name: str) -> str:
     '__2_3.distcp'
     """
     return f"__{stage}_{name.rpartition('_')[2]}"
+
+
+def to_index(tensors: Metadata) -> dict[str, StoredTensor]:
+    """Return the file, dtype and shape of every tensor that lies in a file."""
+    index = {}
+    for place, info in tensors.storage_data.items():
+        item = tensors.state_dict_metadata.get(place.fqn)
+        if isinstance(item, TensorStorageMetadata):
+            index[place.fqn] = StoredTensor(info.relative_path, item.properties.dtype, item.size)
+    return index
+
+
+def from_index(index: Mapping[str, StoredTensor], spans: Mapping[str, tuple[int, int]] | None = None) -> Metadata:
+    """Invert `to_index`. `spans` has the offset and length of each tensor in its file, which torch's reader needs."""
+    tensors = Metadata(state_dict_metadata={}, planner_data={}, storage_data={}, storage_meta=StorageMeta())
+    for name, stored in index.items():
+        origin = torch.Size([0] * len(stored.shape))
+        whole = metadata.ChunkStorageMetadata(origin, stored.shape)
+        properties = metadata.TensorProperties(stored.dtype)
+        offset, length = (0, 0) if spans is None else spans[name]
+        tensors.state_dict_metadata[name] = TensorStorageMetadata(properties, stored.shape, [whole])
+        tensors.planner_data[name] = (name,)
+        tensors.storage_data[metadata.MetadataIndex(name, origin)] = filesystem._StorageInfo(
+            stored.file, offset, length
+        )
+    return tensors
 
 
 def shapes(tensors: Metadata) -> dict[str, torch.Size]:

@@ -11,7 +11,6 @@ Such a weight goes into the snapshots like any other. Weights that `init=` provi
 from __future__ import annotations
 
 import hashlib
-import json
 import zlib
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
@@ -20,13 +19,14 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
+from pipeline.checkpointing import tensor_files
 from pipeline.cluster.snapshots.frozen import FrozenTensor, file_name
 from pipeline.cluster.snapshots.store import NotHeld, Peers, SnapshotStore, local_snapshot
 from pipeline.core.io.atomic_write import FileChecksum, describe_write_error, first_line
 from pipeline.core.log import get_logger
 from pipeline.core.startup import report_progress
 from pipeline.errors import PeerLost, UserError
-from pipeline.models.origins import SLICE, dtype_name
+from pipeline.models.origins import dtype_name
 from pipeline.models.quantised import quantised_layers, scales_of
 from pipeline.models.replay.units import named_state
 from pipeline.models.tensor_subclasses import flattened
@@ -185,13 +185,4 @@ def _file_of(tensor: Tensor) -> str:
 
 
 def _chunks(tensor: Tensor) -> Iterator[bytes | memoryview]:
-    """Yield a safetensors file of a tensor's bytes.
-
-    The library's writer needs the whole tensor in host memory, and its header may differ between the hosts' versions.
-    """
-    flat = tensor.detach().contiguous().reshape(-1).view(torch.uint8)
-    header = json.dumps({_KEY: {"dtype": "U8", "shape": [len(flat)], "data_offsets": [0, len(flat)]}})
-    header += " " * (-(8 + len(header)) % 16)  # aligns the data for any dtype
-    yield len(header).to_bytes(8, "little") + header.encode()
-    for part in torch.split(flat, SLICE):
-        yield part.to("cpu", copy=True).numpy().data  # after `numpy`, memory cannot be resized
+    return tensor_files.chunks({_KEY: tensor.nbytes}, lambda _: tensor)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from pipeline.checkpointing.directory import find_latest
+from pipeline.cluster.snapshots.store import may_be_fetched
 from pipeline.core.io.hf_hub import fetch, is_hub_model_id, missing_owner_hint
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
@@ -202,6 +203,8 @@ def _open_safetensors(path: Path) -> Source:
 
 
 def _open_state_dict(path: Path) -> Source:
+    if may_be_fetched(path):  # a snapshot names the files of its frozen weights, and could name one of its own
+        raise UserError(f"{path} may have come from another host, so it is not unpickled; give a safetensors file")
     try:
         with path.open("rb") as file:  # given a path, torch.load goes by the suffix
             loaded: Any = torch.load(file, map_location="cpu", weights_only=True)

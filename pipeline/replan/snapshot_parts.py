@@ -1,32 +1,36 @@
 """Convert between a checkpoint and the parts of a snapshot (`pipeline.cluster.snapshots`).
 
-Each stage writes its files of a checkpoint to its own host, and nothing joins them then. A host that resumes fetches
-the parts' metadata and merges it, after which the folder reads as a checkpoint; `dcp` fetches a file of tensors only
-when it is needed.
+Each stage writes its part to its own host, and nothing joins them then. A host that resumes fetches the parts' small
+files and writes a manifest, after which the folder reads as a checkpoint; `dcp` fetches a file of tensors only when it
+is needed. A checkpoint's files hold pickles and a snapshot's must not, so both directions rewrite every tensor, with
+one in memory at a time.
 """
 
 from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 
+import torch
 from torch import Tensor
+from torch.distributed.checkpoint.metadata import Metadata
 
-from pipeline.checkpointing import dcp, dcp_metadata
+from pipeline.checkpointing import dcp, dcp_metadata, tensor_files
 from pipeline.checkpointing.directory import VALUES_FILE, Writer, begin, next_number, publish
 from pipeline.checkpointing.manifest import Manifest, from_text, to_text
 from pipeline.checkpointing.selection import find_damage
-from pipeline.cluster.snapshots.frozen import INDEX_SUFFIX, FrozenTensor, index_name, index_text
+from pipeline.checkpointing.tensor_files import StoredTensor
+from pipeline.cluster.snapshots.frozen import FrozenTensor, index_name, index_text
 from pipeline.cluster.snapshots.plan import SnapshotId
+from pipeline.cluster.snapshots.records import MANIFEST, tensor_index_name
 from pipeline.cluster.snapshots.store import Peers, SnapshotStore, locked, replace_file
-from pipeline.core.io.atomic_write import describe_write_error, file_checksum, write_bytes
+from pipeline.core.io.atomic_write import FileChecksum, describe_write_error, file_checksum, write_bytes
+from pipeline.core.startup import report_progress
 from pipeline.errors import PeerLost, UserError
 from pipeline.models.origins import BASE
-
-VALUES = "part-0.values"  # a manifest, whose list of files does not count
 
 
 def write_part(
@@ -40,22 +44,63 @@ def write_part(
     left_out: Mapping[str, FrozenTensor] | None = None,
 ) -> None:
     """Write one stage's part, with the values of `manifest` on the first stage; raises `UserError`."""
-    directory = store.folder(snapshot)
+    dcp.check_finite(tensors, finite)
+    file = f"__{stage}_0.safetensors"
+    index = {name: StoredTensor(file, tensor.dtype, tensor.shape) for name, tensor in tensors.items()}
     try:
-        files = dcp.write_part(directory, tensors, stage, finite=finite)
-        metadata = dcp_metadata.read_metadata_file(directory / f"stage-{stage}" / dcp.METADATA_FILE)
-        shutil.rmtree(directory / f"stage-{stage}")
-        small_files = {_metadata_name(stage): dcp_metadata.serialize_metadata(dcp_metadata.merge({stage: metadata}))}
-        if stage == 0:
-            small_files[VALUES] = to_text(manifest).encode()
-        if left_out is not None:
-            small_files[index_name(stage)] = index_text(left_out).encode()
-        for name, content in small_files.items():
-            write_bytes(directory / name, content)
-            files[name] = file_checksum(directory / name)
-        store.commit(snapshot, stage, files)
+        _store_part(store, snapshot, stage, index, tensors.__getitem__, manifest if stage == 0 else None, left_out)
     except OSError as error:
-        raise UserError(f"stage {stage} cannot write: {describe_write_error(error, directory)}") from None
+        needed_bytes = sum(stored.nbytes for stored in index.values())
+        why = describe_write_error(error, store.folder(snapshot), needed_bytes=needed_bytes)
+        raise UserError(f"stage {stage} cannot write: {why}") from None
+
+
+def convert_part(
+    store: SnapshotStore,
+    snapshot: SnapshotId,
+    part: int,
+    *,
+    source: Path,
+    metadata: Metadata,
+    manifest: Manifest | None,
+    left_out: Mapping[str, FrozenTensor] | None = None,
+) -> None:
+    """Write a part from this host's own .distcp files in `source`; raises `OSError` or `UserError`."""
+    index = _with_suffix(dcp_metadata.to_index(metadata), ".safetensors")
+
+    def read(name: str) -> Tensor:
+        report_progress()
+        tensor = index[name].empty()
+        dcp.read_files(source, metadata, {name: tensor})
+        return tensor
+
+    _store_part(store, snapshot, part, index, read, manifest, left_out)
+
+
+def _store_part(
+    store: SnapshotStore,
+    snapshot: SnapshotId,
+    part: int,
+    index: Mapping[str, StoredTensor],
+    tensor_of: Callable[[str], Tensor],
+    manifest: Manifest | None,
+    left_out: Mapping[str, FrozenTensor] | None,
+) -> None:
+    directory = store.folder(snapshot)
+    directory.mkdir(parents=True, exist_ok=True)
+    large_files = tensor_files.by_file(index)
+    for file, entries in large_files.items():
+        sizes = {name: stored.nbytes for name, stored in entries.items()}
+        replace_file(directory / file, tensor_files.chunks(sizes, tensor_of))
+
+    small_files = {tensor_index_name(part): tensor_files.index_text(index)}
+    if manifest is not None:
+        small_files[MANIFEST] = to_text(manifest)
+    if left_out is not None:
+        small_files[index_name(part)] = index_text(left_out)
+    for file, text in small_files.items():
+        replace_file(directory / file, [text.encode()])
+    store.commit(snapshot, part, {file: file_checksum(directory / file) for file in (*large_files, *small_files)})
 
 
 def from_checkpoint(store: SnapshotStore, snapshot: SnapshotId, checkpoint: Path) -> None:
@@ -63,16 +108,12 @@ def from_checkpoint(store: SnapshotStore, snapshot: SnapshotId, checkpoint: Path
     damage = find_damage(checkpoint)
     if damage is not None:
         raise UserError(f"checkpoint {checkpoint}: {damage}; resume from another one")
-    directory = store.folder(snapshot)
-    names = {dcp.METADATA_FILE: _metadata_name(0), VALUES_FILE: VALUES}
     try:
-        directory.mkdir(parents=True)
-        names |= {path.name: path.name for path in checkpoint.glob("*.distcp")}
-        for name, stored in names.items():
-            _link_or_copy(checkpoint / name, directory / stored)
-        store.commit(snapshot, 0, {name: file_checksum(directory / name) for name in names.values()})
-    except OSError as error:
-        why = describe_write_error(error, directory)
+        metadata = dcp_metadata.read_metadata_file(checkpoint / dcp.METADATA_FILE)
+        manifest = from_text((checkpoint / VALUES_FILE).read_bytes())
+        convert_part(store, snapshot, 0, source=checkpoint, metadata=metadata, manifest=manifest)
+    except (OSError, ValueError) as error:
+        why = describe_write_error(error, store.folder(snapshot))
         raise UserError(f"checkpoint {checkpoint} cannot be copied for the other hosts: {why}") from None
 
 
@@ -88,7 +129,7 @@ def assemble(store: SnapshotStore, snapshot: SnapshotId, peers: Peers, *, tensor
         for part in range(snapshot.parts):
             store.fetch_part(snapshot, part, peers, tensors=tensors)
         with locked(directory / VALUES_FILE):
-            if not _is_merged(directory):
+            if not _is_merged(store, snapshot):
                 _merge(store, snapshot)
     except ConnectionError as error:
         raise PeerLost(str(error)) from None
@@ -99,26 +140,18 @@ def assemble(store: SnapshotStore, snapshot: SnapshotId, peers: Peers, *, tensor
     return directory
 
 
-def _is_merged(directory: Path) -> bool:
+def _is_merged(store: SnapshotStore, snapshot: SnapshotId) -> bool:
     try:
-        listed = from_text((directory / VALUES_FILE).read_bytes()).files[dcp.METADATA_FILE]
-        return listed == file_checksum(directory / dcp.METADATA_FILE)
+        return from_text((store.folder(snapshot) / VALUES_FILE).read_bytes()).files == store.files(snapshot)
     except (OSError, ValueError):
         return False
 
 
 def _merge(store: SnapshotStore, snapshot: SnapshotId) -> None:
     directory = store.folder(snapshot)
-    parts = [dcp_metadata.read_metadata_file(directory / _metadata_name(part)) for part in range(snapshot.parts)]
-    whole = dcp_metadata.merge(dict(enumerate(parts)), rename=False)
-    replace_file(directory / dcp.METADATA_FILE, [dcp_metadata.serialize_metadata(whole)])
-    files = {
-        name: checksum for name, checksum in store.files(snapshot).items() if name.endswith((".distcp", INDEX_SUFFIX))
-    }
-    files[dcp.METADATA_FILE] = file_checksum(directory / dcp.METADATA_FILE)
-    is_whole = not any(name.startswith(BASE) for name in whole.state_dict_metadata)
-    manifest = from_text((directory / VALUES).read_bytes())
-    manifest = replace(manifest, files=files, self_contained=is_whole)
+    is_whole = not any(name.startswith(BASE) for name in _index_of(directory))
+    manifest = from_text((directory / MANIFEST).read_bytes())
+    manifest = replace(manifest, files=store.files(snapshot), self_contained=is_whole)
     replace_file(directory / VALUES_FILE, [to_text(manifest).encode()])
 
 
@@ -129,24 +162,40 @@ def to_checkpoint(folder: Path, directory: Path, *, keep: int) -> Path:
         writer = Writer(manifest.job, manifest.run)
         unfinished = begin(directory, manifest.step, writer)
         try:
-            for name in manifest.files:
-                _link_or_copy(folder / name, unfinished / name)
+            manifest = replace(manifest, files=_write_checkpoint_files(folder, unfinished))
             write_bytes(unfinished / VALUES_FILE, to_text(manifest).encode())
             return directory / publish(unfinished, directory, manifest.step, writer, keep=keep)
         finally:
             shutil.rmtree(unfinished, ignore_errors=True)
-    except OSError as error:
+    except (OSError, RuntimeError, ValueError) as error:  # torch.save raises the second on a full disk
         raise UserError(f"checkpoint {directory}: {describe_write_error(error, directory)}") from None
 
 
-def _link_or_copy(source: Path, target: Path) -> None:
-    try:
-        os.link(source, target)
-    except OSError:  # another file system
-        shutil.copyfile(source, target)
-        with open(target, "rb") as file:
-            os.fsync(file.fileno())
+def _write_checkpoint_files(folder: Path, checkpoint: Path) -> dict[str, FileChecksum]:
+    """Write a snapshot's tensors as torch.distributed.checkpoint does, whose own writer needs them all in memory."""
+    source = _index_of(folder)
+    target = _with_suffix(source, ".distcp")
+    files = tensor_files.by_file(target)
+    spans = {}
+    for file, names in files.items():
+        with open(checkpoint / file, "wb") as output:
+            for name, tensor in tensor_files.read(folder, {name: source[name] for name in names}):
+                report_progress()
+                offset = output.tell()
+                torch.save(tensor, output)
+                spans[name] = (offset, output.tell() - offset)
+            output.flush()
+            os.fsync(output.fileno())
+    metadata = dcp_metadata.from_index(target, spans)
+    write_bytes(checkpoint / dcp.METADATA_FILE, dcp_metadata.serialize_metadata(metadata))
+    return {file: file_checksum(checkpoint / file) for file in (*files, dcp.METADATA_FILE)}
 
 
-def _metadata_name(part: int) -> str:
-    return f"part-{part}.metadata"
+def _index_of(folder: Path) -> dict[str, StoredTensor]:
+    """Return the tensors of all parts in a snapshot's folder."""
+    parts = range(SnapshotId.parse(folder.name).parts)
+    return tensor_files.read_index(*(folder / tensor_index_name(part) for part in parts))
+
+
+def _with_suffix(index: Mapping[str, StoredTensor], suffix: str) -> dict[str, StoredTensor]:
+    return {name: stored._replace(file=Path(stored.file).stem + suffix) for name, stored in index.items()}

@@ -14,6 +14,7 @@ import math
 from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict, defaultdict, deque
 from dataclasses import fields, is_dataclass
+from enum import Enum
 from functools import partial
 from io import BytesIO
 from types import SimpleNamespace
@@ -30,22 +31,27 @@ _BINARY: dict[str, Any] = {kind.__name__: kind for kind in (bytes, bytearray, By
 _SEQUENCES: dict[str, Any] = {"size": torch.Size, "list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
 
 
-def encode(value: Any, *, strict: bool = False, records: bool = False) -> Any:
+def encode(value: Any, *, strict: bool = False, records: bool = False, registered: bool = False) -> Any:
     """Return `value` as JSON data.
 
     Args:
         records: also store the fields of dataclasses and namespaces.
+        registered: also store objects of the classes given to `torch.serialization.add_safe_globals`.
 
     Raises:
         TypeError: it contains an object that cannot be stored, and `strict` is set.
     """
-    inner = partial(encode, strict=strict, records=records)
+    inner = partial(encode, strict=strict, records=records, registered=registered)
+    if registered and isinstance(value, Enum) and _is_registered(value):
+        return ["member", [_path_of(type(value)), inner(value.value)]]
     if isinstance(value, np.generic):
         value = value.item()
     if isinstance(value, float) and not math.isfinite(value):
         return ["float", str(value)]
     if value is None or isinstance(value, bool | int | float | str):
         return value
+    if isinstance(value, complex):
+        return ["complex", encode([value.real, value.imag])]
     if isinstance(value, Tensor):
         flat = value.detach().flatten()
         if flat.numel() > LISTED or (flat.numel() and flat.is_complex()):
@@ -59,7 +65,7 @@ def encode(value: Any, *, strict: bool = False, records: bool = False) -> Any:
     if isinstance(value, torch.dtype):
         return ["dtype", dtype_name(value)]
     if isinstance(value, LRScheduler):  # one that another scheduler wraps
-        return ["scheduler", encode(value.state_dict())]
+        return ["scheduler", encode(value.state_dict(), registered=registered)]
     if isinstance(value, dict):
         pairs = [[inner(key), inner(each)] for key, each in value.items()]
         return ["counter" if isinstance(value, Counter) else "dict", pairs]
@@ -72,6 +78,8 @@ def encode(value: Any, *, strict: bool = False, records: bool = False) -> Any:
         return ["record", inner(vars(value))]
     if records and is_dataclass(value):
         return ["record", inner({each.name: getattr(value, each.name) for each in fields(value)})]
+    if registered and hasattr(value, "__dict__") and _is_registered(value):
+        return ["object", [_path_of(type(value)), inner(vars(value))]]
     if strict:
         raise TypeError(f"a {type(value).__name__} cannot be stored")
     return [KEPT, None]
@@ -89,6 +97,10 @@ def decode(data: Any, *, like: Any = None, device: torch.device | None = None) -
     tag, content = data
     if tag == "float":
         return float(content)
+    if tag == "complex":
+        return complex(*decode(content))
+    if tag in ("member", "object"):
+        return _decode_registered(tag, *content, like=like)
     if tag == "tensor":
         values, dtype = decode(content[2]), dtype_named(content[0])
         is_binary = isinstance(values, bytes)
@@ -121,6 +133,31 @@ def decode(data: Any, *, like: Any = None, device: torch.device | None = None) -
     if tag == "scheduler" and like is not None:
         like.load_state_dict(decode(content, like=like.state_dict()))
     return like
+
+
+def _decode_registered(tag: str, path: str, state: Any, *, like: Any) -> Any:
+    """Rebuild an object of a class that this process has registered too, without running its constructor."""
+    kind = _registered_classes().get(path)
+    if kind is None:
+        return like
+    if tag == "member" and issubclass(kind, Enum):
+        return kind(decode(state))
+    made: Any = object.__new__(kind)
+    vars(made).update(decode(state, like=getattr(like, "__dict__", None)))
+    return made
+
+
+def _is_registered(value: Any) -> bool:
+    return _path_of(type(value)) in _registered_classes()
+
+
+def _registered_classes() -> dict[str, type]:
+    allowed = [entry[0] if isinstance(entry, tuple) else entry for entry in torch.serialization.get_safe_globals()]
+    return {_path_of(kind): kind for kind in allowed if isinstance(kind, type)}
+
+
+def _path_of(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
 
 
 def dtype_name(dtype: torch.dtype) -> str:

@@ -41,7 +41,7 @@ def write_snapshot(state_directory: Path, step: int, *, attempt: int = 1, size: 
     """Write a snapshot of one part, which holds zeros, and return its data file."""
     store = SnapshotStore(state_directory / SNAPSHOTS)
     snapshot = SnapshotId(attempt, step, 1)
-    path = store.folder(snapshot) / "__0_0.distcp"
+    path = store.folder(snapshot) / "__0_0.safetensors"
     path.parent.mkdir(parents=True)
     path.write_bytes(bytes(size))
     store.commit(snapshot, 0, {path.name: file_checksum(path)})

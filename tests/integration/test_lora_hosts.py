@@ -46,7 +46,7 @@ def job(request, tmp_path_factory):
         guest.end()
         first_store = SnapshotStore(hosts.states("first")[0] / SNAPSHOTS)
         stored_by_writer = first_store.stored_frozen()
-        tensor_lists = b"".join(path.read_bytes() for path in first_store.directory.glob("*/part-*.metadata"))
+        tensor_lists = b"".join(path.read_bytes() for path in first_store.directory.glob("*/part-*.index"))
 
         hosts.script = [*script, "other_weights"]
         second_launcher = hosts.launcher("first", "-w", "2")

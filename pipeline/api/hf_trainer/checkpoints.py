@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -114,16 +115,33 @@ class CheckpointMixin(TrainerBase):
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         if checkpoint is not None and Path(checkpoint, STATE_DIRECTORY).is_dir():
             self._running.load(Path(checkpoint, STATE_DIRECTORY))
-            self.lr_scheduler.load_state_dict(torch.load(Path(checkpoint, SCHEDULER_NAME), weights_only=True))
-            best = Path(self.args.output_dir, f"checkpoint-{self.state.best_global_step}")
-            if self._attempt is not None and best.is_dir():  # the state may have another host's path
-                self.state.best_model_checkpoint = str(best)
+            if self._snapshots is not None and checkpoint == self._snapshots.resumed:
+                self._snapshots.restore_scheduler(self.lr_scheduler)
+            else:
+                self.lr_scheduler.load_state_dict(torch.load(Path(checkpoint, SCHEDULER_NAME), weights_only=True))
+            if self._attempt is not None:
+                self._relocate_best_checkpoint()
             if self._has_ended:  # no step will start the job, whose stages the script goes on to use
                 self._ensure_started()
         elif self._running.is_split and checkpoint is not None and Path(checkpoint, OPTIMIZER_NAME).exists():
             raise UserError(f"{checkpoint} is of transformers' own Trainer; resume from it before any evaluation")
         else:
             super()._load_optimizer_and_scheduler(checkpoint)
+
+    def _relocate_best_checkpoint(self) -> None:
+        """Replace the path of the best checkpoint, which may be another host's, and let it name nothing else."""
+        name = f"checkpoint-{self.state.best_global_step}"
+        if re.fullmatch(r"checkpoint-\d+", name) and Path(self.args.output_dir, name).is_dir():
+            self.state.best_model_checkpoint = str(Path(self.args.output_dir, name))
+        elif not re.fullmatch(r"checkpoint-\d+", Path(self.state.best_model_checkpoint or "").name):
+            self.state.best_model_checkpoint = None
+
+    @override
+    def _load_rng_state(self, checkpoint: str | None) -> None:
+        if checkpoint is not None and self._snapshots is not None and checkpoint == self._snapshots.resumed:
+            self._snapshots.restore_random_state()
+        else:
+            super()._load_rng_state(checkpoint)
 
     @override
     def _load_best_model(self) -> None:
@@ -140,22 +158,17 @@ class CheckpointMixin(TrainerBase):
     def _snapshot(self, *, background: bool) -> None:
         """Take a snapshot, except after the last step: a Trainer that resumes there may make another."""
         if self._snapshots is not None and not self.control.should_training_stop:
-            self._snapshots.take(self._running, self._save_small_files, background=background)
+            self._snapshots.take(self._running, self._save_small_files, self.lr_scheduler, background=background)
 
     def _save_small_files(self, output_dir: str) -> Path:
-        """Write on this rank a checkpoint without weights and optimiser state, and return it."""
-
-        def save_scheduler(directory: str) -> None:
-            os.makedirs(directory)
-            torch.save(self.lr_scheduler.state_dict(), Path(directory, SCHEDULER_NAME))
-
+        """Write on this rank a checkpoint without weights, optimiser and scheduler, and return it."""
         with (
             patches.SMALL_CHECKPOINT.applied(
                 self.args, output_dir=output_dir, save_only_model=False, push_to_hub=False
             ),
             patches.AS_PROCESS_ZERO.applied(self.args.distributed_state, process_index=0),
             patches.SMALL_CHECKPOINT.applied(
-                self, save_model=lambda *_, **__: None, _save_optimizer_and_scheduler=save_scheduler
+                self, save_model=lambda *_, **__: None, _save_optimizer_and_scheduler=os.makedirs
             ),
         ):
             super()._save_checkpoint(self.model, None)

@@ -32,6 +32,7 @@ RELIED_ON = {  # the methods of Trainer that are overridden or called -> their p
     "_save_checkpoint": "model trial",
     "_save_optimizer_and_scheduler": "output_dir",
     "_save_rng_state": "output_dir",
+    "_load_rng_state": "checkpoint",
     "_load_best_model": "",
     "_load_from_checkpoint": "resume_from_checkpoint model",
     "_issue_warnings_after_load": "load_result",

@@ -1,35 +1,47 @@
-"""A Trainer's snapshots under --replan: the stages' state, with the small files of its checkpoint among the values."""
+"""A Trainer's snapshots under --replan: the stages' state, with the Trainer's own among the values.
+
+A checkpoint keeps the scheduler and the random state as pickles. A snapshot travels, so it has them as JSON.
+"""
 
 from __future__ import annotations
 
+import random
 import shutil
-from base64 import b64decode, b64encode
 from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
-from transformers.trainer import SCHEDULER_NAME, TRAINER_STATE_NAME
+import numpy as np
+import torch
+from transformers.trainer import TRAINER_STATE_NAME
 
 from pipeline.api.hf_trainer.job import TrainerJob
 from pipeline.errors import UserError
 from pipeline.replan.snapshots import Snapshots
+from pipeline.stage import json_state
 from pipeline.train.loop.session import LOOP_STATE
 
 STATE_DIRECTORY = "heturun"  # in checkpoint-N: the stages' weights and optimiser state
-_FILES = (TRAINER_STATE_NAME, SCHEDULER_NAME, "rng_state.pth")
+_VALUES = frozenset({"trainer_state", "scheduler", "random_state"})
 
 
 class TrainerSnapshots:
     """The snapshots of one call of `train`.
 
     Attributes:
-        resumed: the checkpoint, without an exported model, that this rank has made of the attempt's snapshot, if any.
+        resumed: the checkpoint, of trainer_state.json and the stages' state, that this rank has made of the attempt's
+            snapshot, if any.
     """
 
     def __init__(self, snapshots: Snapshots, rank: int) -> None:
         self.snapshots = snapshots
+        self.resumed: str | None = None
+        self._resumed_values: dict[str, Any] = {}
         directory = snapshots.resumed()
-        self.resumed = None if directory is None else _unpack(directory, rank)
+        if directory is not None:
+            self._resumed_values = _read_values(directory)
+            self.resumed = _as_checkpoint(directory, self._resumed_values["trainer_state"], rank)
         self._has_begun = False  # until the first step
 
     def before_step(self, job: TrainerJob, output_dir: str, *, loads_best: bool) -> None:
@@ -47,27 +59,54 @@ class TrainerSnapshots:
                 )
             self._has_begun = True
 
-    def take(self, job: TrainerJob, write_files: Callable[[str], Path], *, background: bool) -> None:
-        """Take a snapshot, on all ranks; `write_files` writes the small files below a directory, and returns where."""
+    def take(self, job: TrainerJob, write_files: Callable[[str], Path], scheduler: Any, *, background: bool) -> None:
+        """Take a snapshot, on all ranks; `write_files` writes Trainer's state below a directory, and returns where."""
         if not self._has_begun:
             return
         job.synchronise()
         with TemporaryDirectory(prefix="heturun-") as directory:
             checkpoint = write_files(directory)
-            files = {name: b64encode((checkpoint / name).read_bytes()).decode() for name in _FILES}
-        job.snapshot(files, background=background)
+            trainer_state = (checkpoint / TRAINER_STATE_NAME).read_text(encoding="utf-8")
+        values = {
+            "trainer_state": trainer_state,
+            "scheduler": json_state.encode(scheduler.state_dict(), registered=True),
+            "random_state": json_state.encode(_random_state()),
+        }
+        job.snapshot(values, background=background)
+
+    def restore_scheduler(self, scheduler: Any) -> None:
+        scheduler.load_state_dict(json_state.decode(self._resumed_values["scheduler"], like=scheduler.state_dict()))
+
+    def restore_random_state(self) -> None:
+        state = json_state.decode(self._resumed_values["random_state"])
+        random.setstate(state["python"])
+        np.random.set_state(state["numpy"])
+        torch.set_rng_state(state["cpu"])
+        if "cuda" in state and torch.cuda.is_available():  # the writer's host may have had other devices
+            torch.cuda.set_rng_state(state["cuda"])
 
 
-def _unpack(snapshot: Path, rank: int) -> str:
+def _random_state() -> dict[str, Any]:
+    """Return what Trainer keeps in rng_state.pth."""
+    state = {"python": random.getstate(), "numpy": np.random.get_state(), "cpu": torch.get_rng_state()}
+    if torch.cuda.is_available():
+        state["cuda"] = torch.cuda.get_rng_state()
+    return state
+
+
+def _read_values(snapshot: Path) -> dict[str, Any]:
     from pipeline.checkpointing import dcp  # slow to import
 
-    files = dcp.read_values(snapshot)["states"].get(LOOP_STATE, {})
-    checkpoint = snapshot / f"rank-{rank}"
-    if not files.keys() >= set(_FILES):
+    values: dict[str, Any] = dcp.read_values(snapshot)["states"].get(LOOP_STATE, {})
+    if not values.keys() >= _VALUES:
         raise UserError(f"the snapshot {snapshot} was not taken by a Trainer; start the job again with its own script")
+    return values
+
+
+def _as_checkpoint(snapshot: Path, trainer_state: str, rank: int) -> str:
+    checkpoint = snapshot / f"rank-{rank}"
     shutil.rmtree(checkpoint, ignore_errors=True)
     checkpoint.mkdir()
-    for name in _FILES:
-        (checkpoint / name).write_bytes(b64decode(files[name]))
+    (checkpoint / TRAINER_STATE_NAME).write_text(trainer_state, encoding="utf-8")
     (checkpoint / STATE_DIRECTORY).symlink_to(snapshot.absolute())
     return str(checkpoint)

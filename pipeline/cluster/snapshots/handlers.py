@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
@@ -14,6 +17,8 @@ from pipeline.cluster.snapshots.store import FINISHED, READ, READ_FROZEN, WAS_SA
 INVENTORY, BEGIN, FETCH = "snapshot inventory", "snapshot begin", "snapshot fetch"
 VERIFY, DELETE = "snapshot verify", "snapshot delete"
 FROZEN_INVENTORY = "frozen inventory"
+MIGRATION = "pipeline.replan.snapshot_migration"  # run as a program, since it needs torch
+MIGRATION_S = 3000.0  # less than the launcher waits for a busy host
 BUSY_S = 2.0  # after this long the answer is {"busy": true}, and the launcher repeats its request
 
 Handler = Callable[[ControlMessage, Channel], ControlMessage]
@@ -38,13 +43,41 @@ class _Host:
     def __init__(self, store: SnapshotStore, key: bytes) -> None:
         self._store, self._key = store, key
         self._running: dict[tuple[object, ...], Future[None]] = {}
+        self._migration_failure = ""
 
     def inventory(self, message: ControlMessage, _: Channel) -> ControlMessage:
         store = self._store
         if message.get(WAS_SAFE):
             store.mark(WAS_SAFE)
-        held = {str(snapshot): sorted(parts) for snapshot, parts in store.inventory().items()}
-        return {"held": held, **{name: store.is_marked(name) for name in (FINISHED, WAS_SAFE)}}
+        if not self._migration_failure and store.pickled_parts():
+            self._in_background((MIGRATION,), self._migrate)
+            return {"busy": True}
+        unconverted = set()
+        if self._migration_failure:  # the launcher would take them for incomplete, and have them deleted
+            unconverted = {snapshot for snapshot, _ in store.pickled_parts()}
+        held = {
+            str(snapshot): sorted(parts) for snapshot, parts in store.inventory().items() if snapshot not in unconverted
+        }
+        marks = {name: store.is_marked(name) for name in (FINISHED, WAS_SAFE)}
+        return {"held": held, "migration_failure": self._migration_failure, **marks}
+
+    def _migrate(self) -> None:
+        """Convert the parts that release 0.2.0 has left on this host, or record why that fails."""
+        try:
+            subprocess.run(
+                [sys.executable, "-m", MIGRATION, str(self._store.directory.absolute())],
+                cwd=Path(__file__).resolve().parents[3],  # where this package is
+                env={**os.environ, "PYTHONHASHSEED": "0"},  # so that all hosts write sets in one order
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                timeout=MIGRATION_S,
+                check=True,
+            )
+        except subprocess.CalledProcessError as error:
+            lines = error.stderr.decode(errors="replace").strip().splitlines()
+            self._migration_failure = lines[-1] if lines else f"exit status {error.returncode}"
+        except (OSError, subprocess.TimeoutExpired) as error:
+            self._migration_failure = str(error)
 
     def begin(self, message: ControlMessage, _: Channel) -> ControlMessage:
         resumes = None if message["snapshot"] is None else SnapshotId.parse(message["snapshot"])

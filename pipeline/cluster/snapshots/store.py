@@ -1,7 +1,7 @@
 """One host's snapshots on its own disk, and fetching their files from other hosts.
 
     DIR/attempt.json                             the attempt, the snapshot that it resumes, and the other hosts
-    DIR/attempt-3.step-00000120.parts-2.9f01/    __1_0.distcp  part-1.metadata    the files of part 1
+    DIR/attempt-3.step-00000120.parts-2.9f01/    __1_0.safetensors  part-1.index  the files of part 1
                                                  part-1.json                      their checksums; written last
     DIR/frozen/  DIR/built.json                  the frozen weights that snapshots leave out; see `frozen.py`
 
@@ -13,23 +13,29 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-import re
 import shutil
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from pipeline.cluster import channel
 from pipeline.cluster.snapshots import frozen
 from pipeline.cluster.snapshots.plan import TRANSIENT, SnapshotId
+from pipeline.cluster.snapshots.records import (
+    FORMAT,
+    PICKLED_FORMAT,
+    is_tensor_file,
+    parse_record,
+    record_name,
+    record_text,
+)
 from pipeline.core.extra_arguments import HOST_DIRECTORY
 from pipeline.core.io.atomic_write import FileChecksum, describe_write_error, file_checksum, first_line, fsync_directory
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.startup import report_progress
 
-FORMAT = 1
 FOLDER = "snapshots"  # in a host's directory
 READ = "snapshot read"  # the request for a file
 READ_FROZEN = "frozen read"  # the same for a frozen weight
@@ -37,7 +43,6 @@ FINISHED, WAS_SAFE = "finished", "was-safe"  # marks: the final weights are writ
 CHUNK_BYTES, MAX_RECORD_BYTES = 1 << 22, 1 << 20
 CONNECT_S, SILENT_S = 5.0, 30.0
 _ATTEMPT = "attempt.json"
-_DATA_FILE = re.compile(r"part-\d{1,4}\.(values|metadata|frozen)|__\d{1,4}_\d{1,6}\.distcp", re.ASCII)
 
 
 class NotHeld(ConnectionError):
@@ -84,8 +89,18 @@ class SnapshotStore:
             if not snapshot.token.startswith(TRANSIENT)
         }
 
-    def _holds(self, snapshot: SnapshotId, part: int) -> bool:
-        files, directory = self.record(snapshot, part), self.folder(snapshot)
+    def pickled_parts(self) -> list[tuple[SnapshotId, int]]:
+        """Return the parts that are here in the format of release 0.2.0, those of the newest snapshot first."""
+        return [
+            (snapshot, part)
+            for snapshot in sorted(self.snapshots(), reverse=True)
+            for part in range(snapshot.parts)
+            if not snapshot.token.startswith(TRANSIENT) and self._holds(snapshot, part, version=PICKLED_FORMAT)
+        ]
+
+    def _holds(self, snapshot: SnapshotId, part: int, *, version: int = FORMAT) -> bool:
+        files = self.record(snapshot, part, version=version)
+        directory = self.folder(snapshot)
         with suppress(OSError):
             return bool(files) and all((directory / name).stat().st_size == each.size for name, each in files.items())
         return False
@@ -105,13 +120,13 @@ class SnapshotStore:
 
     def commit(self, snapshot: SnapshotId, part: int, files: Mapping[str, FileChecksum]) -> None:
         """Record a part whose files have reached the disk; from then on this host holds it."""
-        fields = {"format": FORMAT, "snapshot": str(snapshot), "part": part, "files": dict(files)}
-        replace_file(self.folder(snapshot) / _record_name(part), [json.dumps(fields | {"sum": _sum(fields)}).encode()])
+        replace_file(self.folder(snapshot) / record_name(part), [record_text(snapshot, part, files)])
 
-    def record(self, snapshot: SnapshotId, part: int) -> dict[str, FileChecksum]:
-        """Return the checksums of a part's files by name; {} if its record is missing or damaged."""
+    def record(self, snapshot: SnapshotId, part: int, *, version: int = FORMAT) -> dict[str, FileChecksum]:
+        """Return the checksums of a part's files by name; {} if its record is missing, damaged or of another format."""
         try:
-            return _parse_record((self.folder(snapshot) / _record_name(part)).read_bytes(), snapshot, part)
+            text = (self.folder(snapshot) / record_name(part)).read_bytes()
+            return parse_record(text, snapshot, part, version=version)
         except (OSError, ValueError):
             return {}
 
@@ -219,7 +234,7 @@ class SnapshotStore:
             ValueError: the snapshot has no such file.
         """
         files = self.files(snapshot)
-        if not isinstance(name, str) or name not in (*files, *map(_record_name, range(snapshot.parts))):
+        if not isinstance(name, str) or name not in (*files, *map(record_name, range(snapshot.parts))):
             raise ValueError(f"{name!r:.80} is no file of {snapshot} on this host")
         sent = _send_file(self.folder(snapshot) / name, peer)
         if name in files and sent != files[name]:
@@ -229,9 +244,9 @@ class SnapshotStore:
         """Fetch what this host lacks of a part; without `tensors`, only the small files that describe it."""
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.folder(snapshot).mkdir(exist_ok=True)
-        self.fetch(snapshot, _record_name(part), peers, part=part)
+        self.fetch(snapshot, record_name(part), peers, part=part)
         files = self.record(snapshot, part)
-        tensor_files = {name for name in files if name.endswith(".distcp")}
+        tensor_files = {name for name in files if is_tensor_file(name)}
         for name in sorted(files.keys() - tensor_files):
             self.fetch(snapshot, name, peers)
         if not tensors:
@@ -257,7 +272,7 @@ class SnapshotStore:
                 if not _is_intact(path, expected):
                     _fetch_file(path, request, peers, expected)
             elif not self.record(snapshot, part):
-                _fetch_file(path, request, peers, None, check=lambda text: _parse_record(text, snapshot, part))
+                _fetch_file(path, request, peers, None, check=lambda text: parse_record(text, snapshot, part))
 
 
 def local_store(environment: Mapping[str, str]) -> SnapshotStore | None:
@@ -271,6 +286,12 @@ def local_snapshot(path: str | Path) -> tuple[SnapshotStore, SnapshotId] | None:
     if store is None or (directory := Path(path).resolve()).parent != store.directory.resolve():
         return None
     return store, SnapshotId.parse(directory.name)
+
+
+def may_be_fetched(path: Path) -> bool:
+    """Return whether a file lies where a store puts those of other hosts."""
+    patterns = (f"{FOLDER}/attempt-*.parts-*", f"{FOLDER}/{frozen.FROZEN_FOLDER}")
+    return any(folder.match(pattern) for folder in path.resolve().parents for pattern in patterns)
 
 
 def _send_file(path: Path, peer: channel.Channel) -> FileChecksum:
@@ -369,25 +390,3 @@ def _is_intact(path: Path, expected: FileChecksum | None) -> bool:
     with suppress(OSError):
         return file_checksum(path) == expected
     return False
-
-
-def _record_name(part: int) -> str:
-    return f"part-{part}.json"
-
-
-def _sum(fields: Mapping[str, Any]) -> int:
-    return zlib.crc32(json.dumps(fields, separators=(",", ":"), sort_keys=True).encode())
-
-
-def _parse_record(text: bytes, snapshot: SnapshotId, part: int) -> dict[str, FileChecksum]:
-    """Return the files of a record, which may come from another host; raises `ValueError` unless it is this part's."""
-    fields = parse_json(text)
-    if not isinstance(fields, dict) or fields.pop("sum", None) != _sum(fields):
-        raise ValueError("its record is damaged")
-    files = fields.pop("files", None)
-    if fields != {"format": FORMAT, "snapshot": str(snapshot), "part": part} or not isinstance(files, dict):
-        raise ValueError("its record is of another part or format")
-    for name, pair in files.items():
-        if not _DATA_FILE.fullmatch(name) or not isinstance(pair, list) or list(map(type, pair)) != [int, int]:
-            raise ValueError(f"its record names {name!r:.80}, which is no file of a snapshot")
-    return {name: FileChecksum(*pair) for name, pair in files.items()}

@@ -54,7 +54,7 @@ def freeze_with_two_snapshots(job: ReplanJob, net: TwoHosts, *hosts: str) -> lis
 
 def truncate(net: TwoHosts, snapshot: SnapshotId, *hosts: str) -> None:
     for store in stores(net, *hosts).values():
-        os.truncate(store.folder(snapshot) / "__0_0.distcp", 100)
+        os.truncate(store.folder(snapshot) / "__0_0.safetensors", 100)
 
 
 def kill_workers(job: ReplanJob) -> None:

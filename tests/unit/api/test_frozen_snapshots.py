@@ -127,7 +127,7 @@ class Job:
 
     def snapshot_sizes(self, host):
         folders = sorted(self.hosts[host].store.directory.glob("attempt-*"))
-        return [sum(path.stat().st_size for path in folder.glob("*.distcp")) for folder in folders]
+        return [sum(path.stat().st_size for path in folder.glob("*.safetensors")) for folder in folders]
 
 
 @pytest.fixture(params=["fit", "trainer"])
@@ -195,7 +195,7 @@ def test_a_part_that_a_worker_has_fetched_gets_its_frozen_weights_too(job):
     other = job.hosts["b"].store
     _, snapshot, peers = other.attempt()
     other.fetch_part(snapshot, 0, peers, tensors=False)
-    other.fetch(snapshot, "__0_0.distcp", peers)
+    other.fetch(snapshot, "__0_0.safetensors", peers)
     job.hosts.keeper.tend()
     assert len(job.frozen_files("b")) == 4
 
@@ -261,7 +261,7 @@ def test_quantised_weights_and_their_scales_travel_only_to_a_host_with_others(jo
     batch = {"input_ids": qlora_script.TOKENS, "labels": qlora_script.TOKENS}
     expected = plain_loop(qlora(), batch)
     job.stop("a", qlora(), batch=batch)
-    (metadata,) = job.hosts["a"].store.directory.glob("*/part-0.metadata")
+    (metadata,) = job.hosts["a"].store.directory.glob("*/part-0.index")
     assert b"lora_A" in metadata.read_bytes() and b"base_layer" not in metadata.read_bytes()
     job.stop("b", qlora(), 4, batch=batch)
     job.hosts.keeper.tend()

@@ -28,7 +28,7 @@ def content(snapshot, part):
 
 
 def data_file(host, snapshot, part):
-    return host.store.folder(snapshot) / f"__{part}_0.distcp"
+    return host.store.folder(snapshot) / f"__{part}_0.safetensors"
 
 
 def write(hosts, step, writers="abc", *, attempt=1):
@@ -120,7 +120,7 @@ def test_after_a_loss_the_copies_are_used_and_made_again(hosts):
 
 
 @pytest.mark.parametrize("damage", [flip, truncate])
-@pytest.mark.parametrize("name", ["__1_0.distcp", "part-1.json"])
+@pytest.mark.parametrize("name", ["__1_0.safetensors", "part-1.json"])
 def test_a_damaged_file_comes_from_the_other_copy_or_else_the_previous_snapshot_is_used(hosts, damage, name):
     previous = write(hosts, 1)
     hosts.keeper.tend()
@@ -196,7 +196,9 @@ def test_the_job_is_finished_only_after_a_worker_of_the_last_attempt_has_said_so
     assert not hosts.keeper.is_finished()
 
 
-@pytest.mark.parametrize("name", ["../outside", "/outside", "attempt.json", "__0_0.distcp/..", "", "__0_0.distcp\n"])
+@pytest.mark.parametrize(
+    "name", ["../outside", "/outside", "attempt.json", "__0_0.safetensors/..", "", "__0_0.safetensors\n"]
+)
 def test_a_record_that_names_any_other_file_is_refused(hosts, name):
     snapshot = write(hosts, 1, "a")
     hosts["a"].store.commit(snapshot, 0, {name: file_checksum(data_file(hosts["a"], snapshot, 0))})
@@ -217,4 +219,6 @@ def test_a_host_serves_only_the_files_of_snapshots(hosts, fields):
     snapshot = write(hosts, 1, "a")
     hosts.keeper.prepare(1)
     with pytest.raises(OSError, match=r"is no file of|is not the name of a snapshot"):
-        hosts.ask("a", {"type": store.READ, "snapshot": str(snapshot), "file": "__0_0.distcp"} | fields, timeout_s=10)
+        hosts.ask(
+            "a", {"type": store.READ, "snapshot": str(snapshot), "file": "__0_0.safetensors"} | fields, timeout_s=10
+        )

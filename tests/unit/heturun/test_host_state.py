@@ -116,7 +116,7 @@ def test_snapshots_whose_records_cannot_be_read_are_kept(damaged):
     state = service()
     state.store(JOB)
     state.close(finished=False)
-    assert len(list(path.rglob("*.distcp"))) == 1
+    assert len(list(path.rglob("*.safetensors"))) == 1
 
 
 def test_a_full_disk_warns_once_and_the_job_is_written_later(monkeypatch):

@@ -1,0 +1,116 @@
+"""The files in which tensors travel between hosts. Unlike those of torch.distributed.checkpoint, they hold no pickle.
+
+    __1_0.safetensors    the bytes of each tensor, under its name
+    part-1.index         JSON: the name of a tensor -> its file, dtype and shape
+
+Tensors are stored as bytes because safetensors lacks some of torch's dtypes. The index is apart so that a host can
+find out which of the large files it needs.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+from safetensors import SafetensorError, safe_open
+from torch import Tensor
+
+from pipeline.cluster.snapshots.records import is_tensor_file
+from pipeline.core.io.safe_parse import parse_json
+from pipeline.models.origins import SLICE
+from pipeline.stage.json_state import dtype_name, dtype_named
+
+
+class StoredTensor(NamedTuple):
+    """An entry of an index."""
+
+    file: str
+    dtype: torch.dtype
+    shape: torch.Size
+
+    @property
+    def nbytes(self) -> int:
+        return math.prod(self.shape) * self.dtype.itemsize
+
+    def empty(self) -> Tensor:
+        return torch.empty(self.shape, dtype=self.dtype, device="cpu")
+
+
+def chunks(sizes: Mapping[str, int], tensor_of: Callable[[str], Tensor]) -> Iterator[bytes | memoryview]:
+    """Yield a safetensors file of tensors with these sizes in bytes, asking for one tensor at a time.
+
+    The library's writer needs all tensors in host memory, and its header may differ between the hosts' versions.
+    """
+    entries = {}
+    offset = 0
+    for name, size in sizes.items():
+        entries[name] = {"dtype": "U8", "shape": [size], "data_offsets": [offset, offset + size]}
+        offset += size
+    header = json.dumps(entries)
+    header += " " * (-(8 + len(header)) % 16)  # aligns the first tensor for any dtype
+    yield len(header).to_bytes(8, "little") + header.encode()
+
+    for name in sizes:
+        flat = tensor_of(name).detach().reshape(-1)
+        slice_length = SLICE // flat.element_size()
+        for start in range(0, len(flat), slice_length):
+            piece = flat[start : start + slice_length]
+            # A copy also on a CPU: after `numpy`, memory cannot be resized.
+            on_host = torch.empty(len(piece), dtype=piece.dtype, device="cpu").copy_(piece)
+            yield on_host.view(torch.uint8).numpy().data
+
+
+def read(folder: Path, index: Mapping[str, StoredTensor]) -> Iterator[tuple[str, Tensor]]:
+    """Yield the tensors of `index` with their names, file by file; raises `OSError` or `ValueError`."""
+    for file, entries in by_file(index).items():
+        try:
+            with safe_open(folder / file, framework="pt") as opened:
+                for name, stored in entries.items():
+                    if not stored.nbytes:
+                        yield name, stored.empty()
+                        continue
+                    data = opened.get_tensor(name)
+                    if data.dtype != torch.uint8 or data.shape != (stored.nbytes,):
+                        raise ValueError(f"{file} does not hold the {stored.nbytes} bytes of {name}")
+                    yield name, data.clone().view(stored.dtype).view(stored.shape)  # the clone is aligned
+        except SafetensorError as error:
+            raise ValueError(f"{file} is refused: {error}") from None
+
+
+def by_file(index: Mapping[str, StoredTensor]) -> dict[str, dict[str, StoredTensor]]:
+    """Divide an index by the files that hold its tensors."""
+    files: dict[str, dict[str, StoredTensor]] = {}
+    for name, stored in index.items():
+        files.setdefault(stored.file, {})[name] = stored
+    return files
+
+
+def index_text(index: Mapping[str, StoredTensor]) -> str:
+    """Return the contents of an index file."""
+    entries = {}
+    for name, stored in index.items():
+        entries[name] = {"file": stored.file, "dtype": dtype_name(stored.dtype), "shape": list(stored.shape)}
+    return json.dumps(entries)
+
+
+def read_index(*paths: Path) -> dict[str, StoredTensor]:
+    """Merge index files, which may come from another host; a tensor that several list is taken from the first.
+
+    Raises:
+        OSError, ValueError: one cannot be read, or is invalid.
+    """
+    index: dict[str, StoredTensor] = {}
+    for path in paths:
+        try:
+            for name, fields in parse_json(path.read_bytes()).items():
+                stored = StoredTensor(fields["file"], dtype_named(fields["dtype"]), torch.Size(fields["shape"]))
+                if not is_tensor_file(stored.file) or any(size < 0 for size in stored.shape):
+                    raise ValueError
+                index.setdefault(name, stored)
+        except (AttributeError, KeyError, TypeError, ValueError):
+            raise ValueError(f"{path.name} is no list of tensors") from None
+    return index
