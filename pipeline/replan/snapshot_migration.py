@@ -80,12 +80,19 @@ def _trainer_values(files: Mapping[str, Any]) -> dict[str, Any]:
         }
 
 
+class _StandIn:
+    """Takes the attributes of an object of the script, or the value by which an enum's member was pickled."""
+
+    def __init__(self, value: Any) -> None:
+        self._value_ = value
+
+
 def _as_json(saved: bytes) -> Any:
     """Encode what `torch.save` has written. The script does not run here, so empty classes stand in for its own."""
     stand_ins: list[Any] = []
     for path in torch.serialization.get_unsafe_globals_in_checkpoint(BytesIO(saved)):
         module, _, name = path.rpartition(".")
-        stand_ins.append(type(name, (), {"__module__": module}))
+        stand_ins.append(type(name, (_StandIn,), {"__module__": module}))
     with torch.serialization.safe_globals(stand_ins):
         state = torch.load(BytesIO(saved), map_location="cpu", weights_only=True)
         return json_state.encode(state, registered=True)

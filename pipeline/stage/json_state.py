@@ -43,7 +43,7 @@ def encode(value: Any, *, strict: bool = False, records: bool = False, registere
     """
     inner = partial(encode, strict=strict, records=records, registered=registered)
     if registered and isinstance(value, Enum) and _is_registered(value):
-        return ["member", [_path_of(type(value)), inner(value.value)]]
+        return ["object", [_path_of(type(value)), inner({"_value_": value.value})]]
     if isinstance(value, np.generic):
         value = value.item()
     if isinstance(value, float) and not math.isfinite(value):
@@ -99,8 +99,8 @@ def decode(data: Any, *, like: Any = None, device: torch.device | None = None) -
         return float(content)
     if tag == "complex":
         return complex(*decode(content))
-    if tag in ("member", "object"):
-        return _decode_registered(tag, *content, like=like)
+    if tag == "object":
+        return _decode_registered(*content, like=like)
     if tag == "tensor":
         values, dtype = decode(content[2]), dtype_named(content[0])
         is_binary = isinstance(values, bytes)
@@ -135,13 +135,13 @@ def decode(data: Any, *, like: Any = None, device: torch.device | None = None) -
     return like
 
 
-def _decode_registered(tag: str, path: str, state: Any, *, like: Any) -> Any:
+def _decode_registered(path: str, state: Any, *, like: Any) -> Any:
     """Rebuild an object of a class that this process has registered too, without running its constructor."""
     kind = _registered_classes().get(path)
     if kind is None:
         return like
-    if tag == "member" and issubclass(kind, Enum):
-        return kind(decode(state))
+    if issubclass(kind, Enum):
+        return kind(decode(state)["_value_"])
     made: Any = object.__new__(kind)
     vars(made).update(decode(state, like=getattr(like, "__dict__", None)))
     return made

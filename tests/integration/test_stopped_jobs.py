@@ -21,10 +21,10 @@ from safetensors.torch import load_file
 from pipeline.checkpointing import dcp
 from pipeline.cluster.version_check import version_string
 from tests.conftest import thorough
-from tests.helpers import replan_script
+from tests.helpers import replan_script, without_unpickling
 from tests.helpers.local_hosts import LIMIT_S, RESUMED, STOPPED, Command, LocalHosts, local_hosts
 from tests.helpers.replan_script import FAST, GLOBAL_BATCH, plain_weights
-from tests.releases.stopped_jobs import stopped_job
+from tests.releases.stopped_jobs import copy_part, stopped_job
 
 pytestmark = [pytest.mark.forkable, pytest.mark.timeout(900)]
 TRAINS = r"Batch \["
@@ -198,10 +198,38 @@ def test_a_job_that_release_7a7ab9a0_has_stopped_continues_at_its_step(kind: str
     with stopped_job(kind, tmp_path) as job:
         # TMP stands in for /tmp: that release kept its state there, and this one only looks there.
         variables = {"TMP": str(job.state.parent), "HETURUN_ARGS": "--placement 2x1 --microbatches 2"}
-        with local_hosts(tmp_path, [lora_script.__file__, kind], **variables) as hosts:
+        with local_hosts(tmp_path, [without_unpickling.__file__, lora_script.__file__, kind], **variables) as hosts:
             hosts.launcher("home", "-w", "2").ends_with(0)
     steps = [int(step) for step in (tmp_path / "steps.txt").read_text().split()]
     assert steps[0] in (job.step, job.step + 1)  # a validation that the signal has prevented comes first
     adapter = load_file(tmp_path / "tuned/adapter_model.safetensors")
     torch.testing.assert_close(adapter, lora_script.plain_adapter(kind), rtol=0, atol=1e-5)
     assert not job.state.exists()
+
+
+@thorough
+@pytest.mark.forkable(transformers=True)
+@pytest.mark.parametrize("kind", ["fit", "trainer"])
+def test_two_hosts_convert_their_parts_of_that_job_and_no_worker_unpickles(kind: str, tmp_path: Path) -> None:
+    pytest.importorskip("transformers", minversion="5.27")
+    from tests.releases import lora_script
+
+    script = [without_unpickling.__file__, lora_script.__file__, kind]
+    flags = "--placement 2x1 --microbatches 2"
+    with stopped_job(kind, tmp_path) as job, local_hosts(tmp_path, script, HETURUN_ARGS=flags) as hosts:
+        for part, disk in enumerate(("guest", "home")):
+            copy_part(job.state, part, tmp_path / disk / "heturun" / job.state.name)
+        shutil.rmtree(job.state)
+        launcher = hosts.launcher("home", "-w", "2")
+        launcher.wait_for("have no complete snapshot")
+        hosts.join("guest")
+        launcher.ends_with(0)
+    assert int((tmp_path / "steps.txt").read_text().split()[0]) in (job.step, job.step + 1)
+    adapter = load_file(tmp_path / "tuned/adapter_model.safetensors")
+    torch.testing.assert_close(adapter, lora_script.plain_adapter(kind), rtol=0, atol=1e-5)
+
+
+def test_a_program_that_does_not_train_through_heturun_ends_in_one_line(hosts: LocalHosts) -> None:
+    launcher = hosts.start("home", "-w", "2", "--replan", "true")
+    launcher.ends_with(2, "--replan: true has ended without training through heturun.fit")
+    assert hosts.states("home") == []

@@ -11,10 +11,12 @@ from torch.testing import assert_close
 
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.core.extra_arguments import ATTEMPT, HOST_DIRECTORY
+from pipeline.replan.snapshot_migration import migrate
 from tests.helpers.snapshot_hosts import Hosts
 from tests.helpers.tiny_task import without_plots
+from tests.helpers.without_unpickling import without_unpickling
 from tests.releases import lora_script
-from tests.releases.stopped_jobs import RELEASE, stopped_job
+from tests.releases.stopped_jobs import RELEASE, copy_part, stopped_job
 
 pytest.importorskip("transformers", minversion="5.27")
 
@@ -46,14 +48,17 @@ def test_a_trainer_s_checkpoint_resumes_to_the_adapter_and_the_log_of_its_releas
 
 
 @pytest.mark.parametrize("kind", ["fit", "trainer"])
-def test_a_stopped_job_s_snapshot_resumes_on_another_host_to_the_adapter_of_a_plain_loop(kind, tmp_path, monkeypatch):
+def test_a_stopped_job_s_snapshot_on_two_hosts_resumes_to_the_adapter_of_a_plain_loop(kind, tmp_path, monkeypatch):
     with stopped_job(kind, tmp_path) as job, closing(Hosts(tmp_path, "ab")) as hosts, without_plots():
-        shutil.copytree(job.state / "snapshots", hosts["a"].store.directory)
+        for part, host in enumerate(hosts.values()):
+            copy_part(job.state, part, host.directory)
+            migrate(host.store)
         assert hosts.keeper.prepare(2)
         monkeypatch.setenv(HOST_DIRECTORY, str(hosts["b"].directory))
         monkeypatch.setenv(ATTEMPT, "2")
         monkeypatch.setenv(VARIABLE, Attempt(number=2, job=1, first_pipelines=1).to_json())
-        lora_script.main(kind)
+        with without_unpickling():
+            lora_script.main(kind)
     assert lora_script.STOP <= job.step < lora_script.END
     assert steps_made()[0] in (job.step, job.step + 1)  # a validation that the signal has prevented comes first
     assert_close(load_file("tuned/adapter_model.safetensors"), lora_script.plain_adapter(kind), rtol=0, atol=1e-5)

@@ -50,3 +50,9 @@ def stopped_job(kind: str, directory: Path) -> Iterator[StoppedJob]:
         job.update(members=[f"127.0.0.1:{port}"], port=port)
         (state / "job.json").write_text(json.dumps(job))
         yield StoppedJob(key_file, state, step)
+
+
+def copy_part(state: Path, part: int, target: Path) -> None:
+    """Copy a stopped job's state directory to `target`, with only one of the two parts of its snapshot."""
+    other = 1 - part
+    shutil.copytree(state, target, ignore=shutil.ignore_patterns(f"part-{other}.*", f"__{other}_*"))

@@ -22,6 +22,7 @@ from pipeline.errors import PeerLost, Preempted, UserError
 from tests.helpers import qlora_script
 from tests.helpers.snapshot_hosts import Hosts
 from tests.helpers.tiny_task import without_plots
+from tests.helpers.without_unpickling import without_unpickling
 from tests.unit.api.test_snapshots import drain
 
 STEPS = 7
@@ -118,7 +119,8 @@ class Job:
             self.run(host, model, stop=step, **options)
 
     def finish(self, host, model, **options):
-        weights = self.run(host, model, **options)
+        with without_unpickling():
+            weights = self.run(host, model, **options)
         assert self.steps[0] > 2
         return weights
 

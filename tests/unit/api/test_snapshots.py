@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import random
 import signal
 from contextlib import closing
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -21,6 +23,7 @@ from pipeline.core.extra_arguments import ATTEMPT, HOST_DIRECTORY
 from pipeline.errors import Preempted, UserError
 from tests.conftest import thorough
 from tests.helpers.snapshot_hosts import Hosts
+from tests.helpers.without_unpickling import without_unpickling
 
 EPOCHS, RATE = 6, 0.1
 X, Y = torch.linspace(-1, 1, 32).view(8, 4).sin(), torch.arange(8) % 3
@@ -201,3 +204,30 @@ def test_a_trainer_finds_its_best_checkpoint_at_this_hosts_path(hosts, monkeypat
     (tmp_path / "a/out").rename(tmp_path / "b/out")
     (moved := trainer(2, "b")).train()
     assert moved.state.best_model_checkpoint == str(tmp_path / "b/out/checkpoint-1")
+
+
+def test_a_trainer_s_scheduler_and_random_state_reach_another_host_without_a_pickle(hosts):
+    transformers = pytest.importorskip("transformers", minversion="5.27")
+    from tests.unit.api.test_trainer import make
+
+    def train(records, stop=None):
+        class Record(transformers.TrainerCallback):
+            def on_step_begin(self, args, state, control, lr_scheduler, **_):
+                records.append((lr_scheduler.get_last_lr(), random.random(), np.random.rand(), float(torch.rand(()))))
+                if len(records) == stop:
+                    drain()
+
+        arguments = {"max_steps": 5, "lr_scheduler_type": "cosine", "warmup_steps": 1}
+        make(heturun.Trainer, arguments=arguments, callbacks=[Record()]).train()
+
+    expected = []
+    hosts.launch(1, "a")
+    train(expected)
+    actual = []
+    hosts.launch(2, "a")
+    with pytest.raises(Preempted):
+        train(actual, stop=1)
+    hosts.launch(3, "b")
+    with without_unpickling():
+        train(actual)
+    assert actual == expected
