@@ -54,6 +54,10 @@ class ManifestHeader(NamedTuple):
     number: int
     step: int
 
+    def follows(self, snapshot: ManifestHeader) -> bool:
+        """Return whether this checkpoint was written after a snapshot, which has the number of the next checkpoint."""
+        return self.run == snapshot.run and self.number >= snapshot.number and self.step >= snapshot.step
+
 
 def head(text: bytes) -> ManifestHeader:
     """Parse the header from the first `HEAD_BYTES` of a manifest; format 1 has none, and gives empty fields."""

@@ -24,8 +24,8 @@ from pipeline.checkpointing.directory import Writer, checkpoints, find_latest, r
 from pipeline.checkpointing.lock import DirectoryLock
 from pipeline.checkpointing.resume import ResumeState
 from pipeline.core.config.output import CheckpointConfig
-from pipeline.core.job_restart import CHECKPOINT_DIRECTORY
 from pipeline.core.log import get_logger
+from pipeline.core.resume_rule import CHECKPOINT_DIRECTORY
 from pipeline.errors import Preempted, UserError, attempt
 from pipeline.replicas.collectives import Collectives
 

@@ -55,8 +55,6 @@ def decided_by(attempt: Attempt, settings: Settings, *, depths: tuple[int, ...])
     decided = _batches(settings, attempt, _first_batch_sizes(settings, attempt), pipelines=len(depths))
     if settings.emulate is not None and attempt.partitions:  # the model stays as it is, whatever the depth
         decided["emulate_blocks"] = settings.emulate_blocks or sum(attempt.partitions[0])
-    if attempt.resumes and settings.checkpoint is not None and settings.resume in (None, settings.checkpoint):
-        decided["resume"] = ""  # a run that began in another directory finds its own checkpoints by itself
     return decided | Decided(
         attempt=attempt.number,
         placement=None,

@@ -33,6 +33,7 @@ from pipeline.core.agreement import Fold
 from pipeline.core.device_thread import DeviceThread
 from pipeline.core.extra_arguments import ATTEMPT, started_for
 from pipeline.core.log import get_logger
+from pipeline.core.resume_rule import Resume, choose_resume
 from pipeline.errors import PeerLost, UserError, attempt
 from pipeline.replicas.collectives import Collectives, main_rank, text_of_one_rank
 from pipeline.settings import Settings
@@ -204,8 +205,9 @@ class Snapshots:
                 directory = self._assemble(snapshot)
             is_outdated = collectives.is_leader and self._is_outdated(directory)
             is_outdated = collectives.broadcast_from_zero(is_outdated)
+            source = choose_resume(has_snapshot=True, has_later_checkpoint=is_outdated)
             # An empty --resume stands for the newest checkpoint in --checkpoint.
-            decided["resume"] = "" if is_outdated else str(directory)
+            decided["resume"] = str(directory) if source is Resume.SNAPSHOT else ""
         return decided
 
     def _is_outdated(self, snapshot: Path) -> bool:
@@ -213,12 +215,7 @@ class Snapshots:
         latest = None if self._directory is None else find_latest(self._directory)
         if latest is None or self._attempt.resumes is None:
             return False
-        snapshot_head = head_of(snapshot)
-        checkpoint_head = head_of(latest)
-        if snapshot_head.run != checkpoint_head.run:
-            return False
-        is_newer = snapshot_head.number <= checkpoint_head.number and snapshot_head.step <= checkpoint_head.step
-        return is_newer and not find_damage(latest)
+        return head_of(latest).follows(head_of(snapshot)) and not find_damage(latest)
 
     def _distribute(self, settings: Settings) -> SnapshotId | None:
         """Make a snapshot of the checkpoint that the main rank would resume, unless all ranks can read it."""

@@ -20,8 +20,8 @@ from pipeline.cluster.devices import configure_cuda
 from pipeline.cluster.malloc_tuning import give_back_freed_memory, keep_freed_memory, keep_large_blocks
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
-from pipeline.core.job_restart import resumes_own_checkpoint
 from pipeline.core.log import get_logger, logging_rank, set_log_level
+from pipeline.core.resume_rule import Resume, resume_without_snapshot
 from pipeline.core.sections import format_partitions
 from pipeline.errors import UserError
 from pipeline.hetero.load import read_profile
@@ -98,7 +98,8 @@ def prepare_run(decisions: Decisions, task: Task, world: World) -> tuple[Decisio
         task = with_log_lines(task, settings)
         decisions = decisions.add(**defaults_of_ignored_options(settings))
         choose_chunked_loss(settings, task.model)
-        if resumes_own_checkpoint(os.environ, settings.checkpoint, settings.resume):
+        source = resume_without_snapshot(os.environ, checkpoint=settings.checkpoint, resume=settings.resume)
+        if source is Resume.OWN_CHECKPOINT:
             decisions = decisions.add(resume="")
         decisions = decisions.add(**macrobatch_accumulation(settings, pipelines=world.num_pipelines))
         task = replace(task, model=with_all_ties(task.model))

@@ -29,11 +29,11 @@ from heturun.launch.supervisor.attempts import handling_signals, private_folder,
 from heturun.launch.supervisor.elastic_policy import (
     FaultPolicy,
 )
-from heturun.launch.supervisor.job import CHECKPOINT, End, Job, fault_policy
+from heturun.launch.supervisor.job import End, Job, fault_policy
 from heturun.launch.supervisor.root_cause import RootCause
 from heturun.launch.supervisor.status_server import serve_status
 from pipeline.cluster.exit_handler import USER_STATUS
-from pipeline.core import job_restart
+from pipeline.core.resume_rule import CHECKPOINT_DIRECTORY, RESTART_VARIABLE
 
 
 def run_job(
@@ -60,7 +60,7 @@ class RestartableJob(Job):
         previous: the failed attempt that this one repeats.
 
     Attributes:
-        directories: whether the job has written a checkpoint in each; the one in use comes last.
+        directories: those that the workers of this attempt or of an earlier one have made the job's own.
     """
 
     def __init__(
@@ -77,10 +77,10 @@ class RestartableJob(Job):
         is_restart = previous is not None
         super().__init__(plan, routes, console, mpirun=mpirun, folder=folder, rules=rules, has_threads=is_restart)
         self._folder = folder
-        self.directories: dict[str, bool] = {}
+        self.directories: set[str] = set()
         if previous is not None:
             self.checkpoint = previous.checkpoint
-            self.directories = dict(previous.directories)
+            self.directories = set(previous.directories)
 
     @override
     def start(self) -> None:
@@ -90,13 +90,8 @@ class RestartableJob(Job):
     @override
     def _handle_event(self, event: JobEvent) -> None:
         super()._handle_event(event)
-        if not isinstance(event, Published):
-            return
-        if event.key == job_restart.CHECKPOINT_DIRECTORY:
-            self.directories[event.value] = self.directories.pop(event.value, False)
-        elif event.key == CHECKPOINT and self.directories:
-            in_use = list(self.directories)[-1]
-            self.directories[in_use] = True
+        if isinstance(event, Published) and event.key == CHECKPOINT_DIRECTORY:
+            self.directories.add(event.value)
 
 
 class Restarter:
@@ -129,7 +124,7 @@ class Restarter:
             else:
                 console = self._failed.console
                 console.forget_tails()
-                plan = replace(plan, env={**plan.env, job_restart.VARIABLE: json.dumps(self._failed.directories)})
+                plan = replace(plan, env={**plan.env, RESTART_VARIABLE: json.dumps(sorted(self._failed.directories))})
             job = RestartableJob(
                 plan, routes, console, mpirun=self._mpirun, folder=folder, rules=self._rules, previous=self._failed
             )

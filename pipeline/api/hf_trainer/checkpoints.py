@@ -83,10 +83,8 @@ class CheckpointMixin(TrainerBase):
     def _checkpoint_to_resume(self, given: Any) -> Any:
         if self._attempt is not None and self._has_trained:
             raise trains_once()
-        if self._snapshots is not None and self._snapshots.resumed:
-            checkpoint = self._snapshots.resumed
-        else:
-            checkpoint = resuming.checkpoint_to_resume(given, self.args.output_dir)
+        snapshot = None if self._snapshots is None else self._snapshots.resumed
+        checkpoint = resuming.checkpoint_to_resume(given, self.args.output_dir, snapshot)
         self._has_trained = True
         self._has_ended = resuming.has_ended(checkpoint)
         return checkpoint

@@ -1,4 +1,4 @@
-"""Which checkpoint a Trainer resumes from: the one that the script names, or that of this job's earlier attempts."""
+"""Find a Trainer's checkpoints, and tell those of this job from others, for `core/resume_rule.py`."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Any
 
 from transformers.trainer import TRAINER_STATE_NAME
 
-from pipeline.core import job_restart
 from pipeline.core.attempt import Attempt, current_attempt
 from pipeline.core.io.safe_parse import parse_json
+from pipeline.core.resume_rule import Resume, choose_resume, restart_directories
 
 MARKER = "heturun_attempt.json"  # in checkpoint-N under --replan; an output directory may hold other jobs' checkpoints
 
@@ -22,17 +22,21 @@ def mark(checkpoint: str, attempt: Attempt, *, has_ended: bool) -> None:
     Path(checkpoint, MARKER).write_text(json.dumps({"job": attempt.job, "has_ended": has_ended}))
 
 
-def checkpoint_to_resume(given: Any, output_dir: str) -> Any:
-    """Return the newest complete checkpoint of this job if it has started again, else of any job for True."""
-    state_directories = json.loads(os.environ.get(job_restart.VARIABLE, "{}"))
-    of_job = [Path(directory).parent for directory in state_directories]
-    of_job = [checkpoint for checkpoint in of_job if checkpoint.parent == Path(output_dir)]
+def checkpoint_to_resume(given: Any, output_dir: str, snapshot: str | None) -> Any:
+    """Return what `train` resumes. `given` is its argument, in which True stands for the newest checkpoint."""
     existing = list(Path(output_dir).glob("checkpoint-*"))
-    of_job += [checkpoint for checkpoint in existing if _own_marker(checkpoint)]
-    newest = _newest(of_job)
-    if newest is None and given is True:
-        newest = _newest(existing)
-    return newest or given
+    before_restart = {Path(state_directory).parent for state_directory in restart_directories(os.environ)}
+    newest_of_job = _newest(path for path in existing if path in before_restart or _own_marker(path))
+
+    # A snapshot is not compared with the checkpoints, since the hosts may not see the same ones.
+    source = choose_resume(has_snapshot=snapshot is not None, owns_checkpoints=newest_of_job is not None)
+    if source is Resume.SNAPSHOT:
+        return snapshot
+    if source is Resume.OWN_CHECKPOINT:
+        return newest_of_job
+    if given is True:
+        return _newest(existing) or given
+    return given
 
 
 def has_ended(checkpoint: Any) -> bool:

@@ -419,7 +419,7 @@ def test_a_run_continues_from_a_stock_checkpoint_or_after_a_restart(writer, monk
     expected = trained(whole)
     (tmp_path / "out/checkpoint-4/trainer_state.json").unlink()  # as if the job had failed while it saved
     if writer == "restarted":
-        monkeypatch.setenv("HETURUN_RESTART", json.dumps({f"out/checkpoint-{n}/heturun": True for n in (2, 4)}))
+        monkeypatch.setenv("HETURUN_RESTART", json.dumps([f"out/checkpoint-{n}/heturun" for n in (2, 4)]))
     resumed = make(heturun.Trainer, arguments=arguments)
     steps = []
     resumed.model.classifier.weight.register_hook(lambda _: steps.append(resumed.state.global_step))

@@ -71,8 +71,8 @@ sys.exit(int(sys.argv[1]))
 @pytest.mark.parametrize(
     ("words", "restarts", "text"),
     [
-        (["3", "saves"], ['{"ck": true}'] * 2, "the job starts again from ck/7 (2 of 2 restarts)"),
-        (["3", "--checkpoint", "ck"], ["{}"] * 2, "the job starts again from the beginning (1 of 2 restarts)"),
+        (["3", "saves"], ['["ck"]'] * 2, "the job starts again from ck/7 (2 of 2 restarts)"),
+        (["3", "--checkpoint", "ck"], ["[]"] * 2, "the job starts again from the beginning (1 of 2 restarts)"),
         (["3"], [], "not restarted, since it has no --checkpoint"),
         (["2", "saves"], [], "exited with status 2"),
     ],

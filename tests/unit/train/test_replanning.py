@@ -101,11 +101,9 @@ def test_the_last_batch_stays_if_the_default_schedule_follows_the_layout():
 def test_the_launchers_layout_replaces_the_scripts():
     first = Settings(pipeline="zb-v", placement="2x2", partition="1,1,2,2", microbatches=(3, 1), checkpoint="ck")
     later = relaunched(first, 3, partitions=((6,),) * 3, microbatches=(2, 1, 1), schedule="1f1b")
-    assert (later.placement, later.partition, later.pipeline, later.resume) == (None, "6", "1f1b", "")
+    assert (later.placement, later.partition, later.pipeline) == (None, "6", "1f1b")
     assert (later.microbatch_counts, later.batch_sizes) == ((2, 1, 1), (128, 64, 64))
     assert relaunched(first, 3).partition is None and relaunched(first, 1).microbatches == 4
-    assert relaunched(first, 1, resumes=False).resume is None
-    assert relaunched(replace(first, resume="older"), 1).resume == "older"
     assert with_attempt(first, FIRST, depths=(2, 2)) == replace(first, attempt=1)
     with pytest.raises(UserError, match="does not fit the pipelines"):
         relaunched(first, 3, microbatches=(2, 2))
