@@ -36,6 +36,7 @@ from heturun.agent.send_queue import SendQueue
 from pipeline.cluster import channel as wire
 from pipeline.cluster import cpu_limits
 from pipeline.cluster.addresses import resolve
+from pipeline.cluster.relay.client import connect_channel, local_gateway
 from pipeline.cluster.signals import HOLD, PREEMPT, PREEMPTION_SIGNALS
 from pipeline.cluster.version_check import version_info
 
@@ -357,15 +358,17 @@ def main(argv: list[str] | None = None) -> int:
     options = _arguments(argv)
     parent_pid = os.getppid()
     own_start = json.load(sys.stdin) if options.start_on_stdin else None
+    gateway = local_gateway()
     try:
         key = _key(options)
-        channel = wire.connect(options.connect, bytes.fromhex(key), timeout_s=CONNECT_S, lost_s=options.lost_after)
-    except OSError as error:
-        print(
-            f"heturun: {socket.gethostname()} cannot reach the launcher at {options.connect}: {error}; "
-            "open that port in the firewall, or set `interface` of the launching host in the cluster file",
-            file=sys.stderr,
+        channel = connect_channel(
+            options.connect, bytes.fromhex(key), gateway, timeout_s=CONNECT_S, lost_s=options.lost_after
         )
+    except OSError as error:
+        problem = f"{socket.gethostname()} cannot reach the launcher at {options.connect}: {error}"
+        if gateway is None:
+            problem += "; open that port in the firewall, or set `interface` of the launching host in the cluster file"
+        print(f"heturun: {problem}", file=sys.stderr)
         return 1
     agent = Agent(channel, options.connect, key, lost_s=options.lost_after)
     for number in (*PREEMPTION_SIGNALS, signal.SIGINT, signal.SIGHUP):

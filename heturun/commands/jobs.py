@@ -23,7 +23,7 @@ EPILOG = """examples:
   heturun jobs --delete job.key           all jobs with this key
 
 It sees this host's disks only. If a job ran with TMPDIR set, set the same.
-To continue a job, run its command with --replan --listen PORT and the listed --key-file.
+To continue a job, run its command with --replan --listen PORT and the listed --key-file; keep --relay if it had that.
 """
 HEADER = ("job", "state", "step", "written", "disk", "directory", "key file")
 

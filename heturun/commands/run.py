@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from pipeline.placement import Placement
 
 REPLAN_OPTIONS = ("--replan-after", "--wait-for-hosts", "--listen", "--key-file")
-REPLAN_SWITCHES = ("--replan", "--start-afresh")
+REPLAN_SWITCHES = ("--replan", "--relay", "--start-afresh")
 EPILOG = """examples:
   heturun -w 4 python3 train.py                        four processes on this machine
   heturun -w 2 --trainer trl sft --config sft.yaml --placement 2x1
@@ -117,6 +117,11 @@ def _add_replan_options(parser: Parser) -> None:
         "--wait-for-hosts", type=float, metavar="S", help="seconds to wait for hosts or their snapshots (default: 3600)"
     )
     add("--listen", type=int, metavar="PORT", help="with --replan: let hosts join at this port, with heturun join")
+    add(
+        "--relay",
+        action="store_true",
+        help="with --listen: pass all traffic between hosts through that port, encrypted",
+    )
     add("--key-file", type=Path, metavar="FILE", help="with --listen: the key that admits hosts; created if missing")
     add("--start-afresh", action="store_true", help="begin a new job, even if --key-file has an unfinished one")
 
@@ -304,7 +309,7 @@ def _plan(options: argparse.Namespace, command: list[str], allocation: Allocatio
     if not options.print and options.workers is None:
         launcher = "ssh" if options.replan and options.launcher == "auto" else options.launcher  # it starts no steps
         process_plan = with_job_steps(process_plan, launcher, os.environ, allocation)
-    check_encryption(process_plan)
+    check_encryption(process_plan, relay=options.relay)
     return _as_threads(process_plan) if options.launcher == "threads" else process_plan
 
 
@@ -454,6 +459,8 @@ def _check(options: argparse.Namespace) -> None:
 
 
 def _check_listen(options: argparse.Namespace) -> None:
+    if options.listen is None and options.relay:
+        raise UserError("--relay needs the port that hosts join at; give --replan --listen PORT --key-file FILE")
     if options.listen is None and options.key_file is not None:
         raise UserError("--key-file has an effect only with --listen PORT; add that, or leave it out")
     if options.key_file is None and options.start_afresh:

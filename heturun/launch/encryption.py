@@ -10,8 +10,10 @@ from pipeline.core.extra_arguments import REQUIRE_ENCRYPTION, is_switched_on
 from pipeline.errors import UserError
 
 
-def check_encryption(plan: ProcessPlan) -> None:
+def check_encryption(plan: ProcessPlan, *, relay: bool = False) -> None:
     """Raise `UserError` if the launcher or the command requires encryption, and tensors or the key would go without."""
+    if relay:  # it encrypts all that leaves a host
+        return
     if not plan.options.requires_encryption and not is_switched_on(plan.env, REQUIRE_ENCRYPTION):
         return
     is_elastic = plan.training_script is not None and plan.default_min_replicas is not None

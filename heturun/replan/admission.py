@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -17,15 +16,14 @@ from heturun.replan.host.stored_job import StoredJob, job_name
 from pipeline.cluster import channel as wire
 from pipeline.core.limits import MAX_PROCESSES_PER_HOST
 
-REACH_S = 3 * requests.CONNECT_S
-
 
 @dataclass(eq=False, kw_only=True)
 class Member:
     """A host whose service is connected.
 
     Attributes:
-        ip, port: of its service. The launcher's own host may have a loopback address; see `public_ip`.
+        ip, port: of its service. The launcher's own host may have a loopback address; see `networks.py`.
+        machine: a name that the members on one machine share.
         starter: the launcher that has started its service; "" if it has joined by itself.
         directory: its state directory.
         stored: the job that it had stored when it dialled.
@@ -40,7 +38,8 @@ class Member:
     channel: wire.Channel
     id: str
     ip: str
-    port: int
+    port: int = 0
+    machine: str
     launcher_ip: str
     starter: str
     directory: str
@@ -58,8 +57,12 @@ class Member:
 
     @property
     def address(self) -> str:
-        """Where the launcher reaches its service."""
+        """Where the launcher reaches its service, without --relay."""
         return wire.join_address(self.ip, self.port)
+
+    def returns_to(self, job: StoredJob) -> bool:
+        """Return whether its running service has been admitted to this job before."""
+        return self.was_admitted and self.stored is not None and self.stored.run == job.run
 
     @staticmethod
     def of(hello: wire.ControlMessage, channel: wire.Channel) -> Member:
@@ -74,7 +77,7 @@ class Member:
             channel=channel,
             id=name(hello["id"]),
             ip=ip_address(hello["address"]),
-            port=number(hello["port"], 65535),
+            machine=name(hello["machine"]),
             launcher_ip=channel.local_address,
             starter=str(hello["starter"]),
             directory=str(hello["directory"]),
@@ -92,22 +95,6 @@ class Member:
             are_valid = all(0 < value < math.inf for value in self.speeds + self.memory)
             if len(devices) != self.node.workers or not are_valid:
                 raise ValueError(f"expected a speed and a memory size for each of {self.node.workers} workers")
-
-
-def is_loopback(ip: str) -> bool:
-    return ipaddress.ip_address(ip).is_loopback
-
-
-def public_ip(member: Member, members: Collection[Member]) -> str:
-    """Return where the `members` reach one of them: for the launcher's own host, where the others have dialled it."""
-    if not is_loopback(member.ip):
-        return member.ip
-    dialled = (other.launcher_ip for other in members if not is_loopback(other.launcher_ip))
-    return next(dialled, member.ip)
-
-
-def public_address(member: Member, members: Collection[Member]) -> str:
-    return wire.join_address(public_ip(member, members), member.port)
 
 
 def free_name(wanted: str, hostname: str, taken: Collection[str]) -> str:
@@ -137,37 +124,6 @@ def why_other_job(member: Member, job: StoredJob, digest: str) -> str | None:
         f"wherever that is listed, and start this host before the launcher; to give it up, run `heturun jobs --delete "
         f"{brought}` on this host, and join again"
     )
-
-
-def why_unreachable(newcomer: Member, members: Sequence[Member], key: bytes) -> str | None:
-    """Return which connection fails between a newcomer and the launcher or a member, in either direction.
-
-    A member that does not answer the launcher is not held against the newcomer.
-    """
-    everybody = [*members, newcomer]
-    remedy = "all hosts must reach each other on any TCP port: open the firewall, or use a VPN and give --interface"
-
-    def reach(source: Member, target: Member) -> str | None:
-        address = public_address(target, everybody)
-        message = {"type": "reach", "address": address, "id": target.id}
-        problem = requests.call(source.address, key, message, timeout_s=REACH_S)["problem"]
-        if not problem:
-            return None
-        return f"{source.name} cannot reach {target.name} at {address} ({problem}); {remedy}"
-
-    def check(member: Member) -> str | None:
-        try:
-            problem = reach(member, newcomer)
-        except OSError:
-            return None
-        return problem or reach(newcomer, member)
-
-    try:
-        if requests.call(newcomer.address, key, {"type": "ping"}, timeout_s=REACH_S)["id"] != newcomer.id:
-            raise OSError("another host has that address")
-        return next(filter(None, in_parallel(check, members)), None)
-    except OSError as error:
-        return f"the launcher cannot reach {newcomer.name} at {newcomer.address} ({error.strerror or error}); {remedy}"
 
 
 def why_different(newcomer: Member, reference: Mapping[str, Any]) -> str | None:

@@ -7,47 +7,82 @@ from contextlib import suppress
 from itertools import combinations
 from math import inf
 from time import monotonic
+from typing import NamedTuple
 
 from heturun.doctor.link_benchmark import rounds
-from heturun.replan.admission import Member, in_parallel, public_ip
+from heturun.replan.admission import Member, in_parallel
 from heturun.replan.members import Members
 from pipeline.models.profile_file import LinkCost
 
 SLOW_BYTES_PER_S = 1.5e8  # a little over 1 Gbit/s; a higher figure may be that of the hosts' processors
-ANSWER_S = 15.0  # for one measurement
+ANSWER_S = 40.0  # for one measurement, which takes up to 80 round trips
 BUDGET_S = 10.0  # no measurement begins later; the next call goes on with the rest
 _SIZES = (1, 1 << 20)
 
 
+class _Link(NamedTuple):
+    latency_s: float = 0.0
+    bytes_per_s: float = inf
+
+
 class MemberLinks:
-    """Has the hosts measure the link of each pair once."""
+    """Has the hosts measure each link once: that of every pair, or under --relay that of every host to the launcher."""
 
     def __init__(self, members: Members) -> None:
         self._members = members
-        self._measured: dict[frozenset[str], tuple[float, float]] = {}  # latency and bytes per second, by ids
+        self._measured: dict[frozenset[str], _Link] = {}  # by the ids of both ends
 
     def slow(self, hosts: Sequence[Member]) -> tuple[LinkCost, ...]:
-        """Return the slow links between these hosts. A link that cannot be measured now is left out."""
-        by_id, deadline = {host.id: host for host in hosts if host.node.workers}, monotonic() + BUDGET_S
-        for pairs in rounds(list(by_id)):
-            new = [(by_id[a], by_id[b]) for a, b in pairs if frozenset((a, b)) not in self._measured]
-            apart = [(a, b) for a, b in new if public_ip(a, hosts) != public_ip(b, hosts)]
+        """Return the slow links between these hosts. A direct link that cannot be measured now is left out."""
+        working = [host for host in hosts if host.node.workers]
+        relay = next((host for host in self._members.alive() if host.name == self._members.relay_host), None)
+        deadline = monotonic() + BUDGET_S
+        for pairs in _rounds(working, relay):
             if monotonic() < deadline:
-                in_parallel(lambda pair: self._measure(*pair), apart)
-        found = []
-        for a, b in combinations(by_id.values(), 2):
-            latency_s, speed = self._measured.get(frozenset((a.id, b.id)), (0.0, inf))
-            if speed < SLOW_BYTES_PER_S:
-                found.append(LinkCost(a.name, b.name, _SIZES, (latency_s, latency_s + _SIZES[-1] / speed)))
-        return tuple(found)
+                in_parallel(lambda pair: self._measure(*pair), pairs)
+
+        slow_links = []
+        for one, other in combinations(working, 2):
+            if relay is None:
+                link = self._measured.get(frozenset((one.id, other.id)), _Link())
+            else:
+                link = _in_series(self._to_relay(one, relay), self._to_relay(other, relay))
+            if link.bytes_per_s < SLOW_BYTES_PER_S:
+                seconds = (link.latency_s, link.latency_s + _SIZES[-1] / link.bytes_per_s)
+                slow_links.append(LinkCost(one.name, other.name, _SIZES, seconds))
+        return tuple(slow_links)
+
+    def _to_relay(self, host: Member, relay: Member) -> _Link:
+        """Return a host's link to the launcher. Until it is measured, it counts as the slowest of the others."""
+        if self._members.network.share_machine(host, relay):
+            return _Link()
+        return self._measured.get(frozenset((host.id, relay.id)), _slowest(list(self._measured.values())))
 
     def _measure(self, one: Member, other: Member) -> None:
-        """Measure both directions, since a borrowed machine's uplink is often the slower one."""
-        found = []
+        """Measure both directions of a new link, since a borrowed machine's uplink is often the slower one."""
+        ends = frozenset((one.id, other.id))
+        if ends in self._measured or self._members.network.share_machine(one, other):
+            return
+        directions = []
         with suppress(OSError, KeyError, TypeError, ValueError):  # a host has gone, or its reply is malformed
             for receiver, sender in ((one, other), (other, one)):
-                message = {"type": "link", "address": self._members.address(sender.name)}
-                reply = self._members.ask(receiver.name, message, timeout_s=ANSWER_S)
-                found.append((float(reply["latency_s"]), float(reply["bytes_per_s"])))
-            if all(0 < value < inf for link in found for value in link):
-                self._measured[frozenset((one.id, other.id))] = min(found, key=lambda link: link[1])
+                reply = self._members.ask(receiver.name, {"type": "link", "peer": sender.id}, timeout_s=ANSWER_S)
+                directions.append(_Link(float(reply["latency_s"]), float(reply["bytes_per_s"])))
+            if all(0 < value < inf for link in directions for value in link):
+                self._measured[ends] = _slowest(directions)
+
+
+def _rounds(hosts: Sequence[Member], relay: Member | None) -> list[list[tuple[Member, Member]]]:
+    """Return the pairs of hosts to measure, in rounds whose pairs share no link."""
+    if relay is not None:
+        return [[(relay, host)] for host in hosts]
+    by_id = {host.id: host for host in hosts}
+    return [[(by_id[one], by_id[other]) for one, other in pairs] for pairs in rounds(list(by_id))]
+
+
+def _in_series(first: _Link, second: _Link) -> _Link:
+    return _Link(first.latency_s + second.latency_s, min(first.bytes_per_s, second.bytes_per_s))
+
+
+def _slowest(links: Sequence[_Link]) -> _Link:
+    return min(links, key=lambda link: link.bytes_per_s, default=_Link())

@@ -29,14 +29,17 @@ from heturun.launch.backends.launchers import LaunchCommand, Routes
 from heturun.launch.cluster_config import Cluster, Node
 from heturun.launch.events import JobEvent, Published
 from heturun.launch.process_plan import ProcessPlan
+from heturun.launch.supervisor.control_server import ControlServer
 from heturun.replan import admission
-from heturun.replan.admission import Member, in_parallel, is_loopback
+from heturun.replan.admission import Member, in_parallel
 from heturun.replan.host import requests, state, stored_job
 from heturun.replan.host.agents import EXIT_S
 from heturun.replan.host.assignment import Assignment, JobShape, name
 from heturun.replan.host.keys import KEY_BYTES, read_key, write_key
 from heturun.replan.host.probe import probe
 from heturun.replan.host.stored_job import StoredJob
+from heturun.replan.key_record import KeyRecord
+from heturun.replan.networks import REACH_S, DirectNetwork, Network, RelayNetwork
 from heturun.replan.services import HostedAgent, ServiceStarter, host_config
 from pipeline.cluster import channel as wire
 from pipeline.cluster.launcher_client import IDENTITY
@@ -45,8 +48,9 @@ from pipeline.cluster.version_check import VersionChecker, version_info
 from pipeline.errors import UserError
 
 ADOPTION_STEP = 10_000  # an adopting launcher adds 1 to 2 times this, so two of them use different attempt numbers
-REDIAL_S = 5.0  # for the members of a lost launcher to dial, if this host knows nothing of them
+REDIAL_S = 5.0  # for the members of a lost launcher to dial, if this host cannot call them
 ADOPT_S = 15.0  # for the members that have answered a new launcher to dial it
+HELLO_S = 60.0  # for the first message of a connection
 MAX_ABSENT = 32  # former members that stay in the stored list
 RETRY_S = 15.0  # before a host of the cluster file is started again
 AFTER_LEAVING_S = 300.0  # the same, if it has asked to leave
@@ -57,11 +61,14 @@ class Members:
 
     Args:
         listen, key_file: the port at which hosts may join, and the file of the key, which is created if it is missing.
+        relay: all connections between hosts pass through that port.
         afresh: begin a new job, even if the key has an unfinished one.
         identity: the private key for ssh.
         timeout_s: for the services of the cluster's hosts to start.
 
     Attributes:
+        network: how the launcher and the members reach each other.
+        relay_host: the launcher's host under --relay, else None.
         on_change: called on any thread when a host is admitted, is lost or wants to leave, or `superseded` is set.
         adopted: what a lost launcher has passed to `remember`, if this one continues its job.
         superseded: a launcher with a higher attempt number has the hosts.
@@ -80,6 +87,7 @@ class Members:
         timeout_s: float,
         note: Callable[[str], object],
         afresh: bool = False,
+        relay: bool = False,
     ) -> None:
         self._plan = plan
         self._key_file = key_file
@@ -95,14 +103,21 @@ class Members:
         if key_file is not None and self._had_key:
             self._key = read_key(key_file, remedy="give the name of a new file, and heturun creates a key")
         self._digest = stored_job.key_digest(self._key)
-        self._record = None if key_file is None else stored_job.record_beside(key_file)
-        self._record_has_failed = False
+        self._record = KeyRecord(key_file, self._digest, note)
+        self.network: Network
+        self.relay_host: str | None = None
+        if relay:
+            self.network = RelayNetwork()
+            self.relay_host = self._own.host
+        else:
+            self.network = DirectNetwork(self._key)
         self._afresh = afresh
         try:
             listener = wire.listen(local_only=self._local_only, port=listen or 0)
         except OSError as error:
             raise UserError(f"--listen {listen}: {os.strerror(error.errno or 0)}; give another port") from None
         self._port = int(listener.getsockname()[1])
+        self._listening_since = time.monotonic()
         self._pending = PendingConnections(listener)
         self._starter = ServiceStarter(
             plan,
@@ -150,7 +165,7 @@ class Members:
             self._begin_job()
         elif self._had_key:
             on_disk = state.saved_states(self._key)
-            records = [job for job in (self._recorded(), *(saved.job for saved in on_disk)) if job is not None]
+            records = [job for job in (self._record.read(), *(saved.job for saved in on_disk)) if job is not None]
             if not records:
                 self._until(lambda: bool(self._stored()), REDIAL_S)
             self._adopt([*records, *self._stored()])
@@ -166,9 +181,9 @@ class Members:
         if self._job is None:
             self._begin_job()
         if self._afresh:
-            abandoned = self._recorded()
+            abandoned = self._record.read()
             if abandoned is not None:
-                self._remove_record(abandoned)
+                self._record.remove(abandoned)
         self._is_open = True
         self._announce(is_new=is_new)
 
@@ -199,7 +214,12 @@ class Members:
         others = {saved.name for saved in state.saved_states() if saved.snapshot is not None} - {job_name}
         if is_new and others:
             self._note(f"this host keeps the snapshots of {len(others)} unfinished job(s); heturun jobs lists them")
-        if self._key_file is not None:
+        if self.network.is_relayed:
+            self._note(
+                f"hosts can join with: heturun join HOST:PORT --key-file {self._key_file} -- COMMAND; for HOST:PORT, "
+                f"put in this host's public address and the port that is mapped to {self._port}"
+            )
+        elif self._key_file is not None:
             address = wire.join_address(socket.gethostname(), self._port)
             self._note(f"hosts can join with: heturun join {address} --key-file {self._key_file} -- COMMAND")
 
@@ -215,8 +235,9 @@ class Members:
         job = _for_version(job, self._version["edition"])
         if job.reference is not None:
             shape = {**job.reference["shape"], "switches": []}  # this launcher's own must be the job's
+            config = replace(host_config(self._plan, self._own), workers=0)
             try:
-                probe(replace(host_config(self._plan, self._own), workers=0), {**job.reference, "shape": shape})
+                probe(config, {**job.reference, "shape": shape}, relay=self.network.is_relayed)
             except UserError as error:
                 other = f"--key-file {self._key_file} is that of an unfinished job, which this host cannot continue"
                 raise UserError(f"{other}: {error}; for a new job, give a new key file or --start-afresh") from None
@@ -228,6 +249,23 @@ class Members:
                 if admission.why_other_job(member, job, self._digest):
                     self._end(member, 1, "its directory has the snapshots of another job")
             self._update()
+        if job.is_relayed or self.network.is_relayed:
+            self._wait_for_members(job)
+        else:
+            self._call_members(job)
+
+    def _wait_for_members(self, job: StoredJob) -> None:
+        """Give the members of an adopted job time to dial, and to be admitted. They keep trying this port."""
+
+        def returning() -> set[Member]:
+            return {member for member in self._connected if member.returns_to(job)}
+
+        left_s = self._listening_since + REDIAL_S - time.monotonic()
+        self._until(lambda: len(returning()) >= len(job.members), left_s)
+        self._until(lambda: returning().issubset(self.alive()), ADOPT_S)
+
+    def _call_members(self, job: StoredJob) -> None:
+        """Tell the members of an adopted job to dial this launcher, and wait for those that answer."""
         answers = in_parallel(self._call, job.members)
         silent = [address for address, answer in zip(job.members, answers, strict=True) if answer is None]
         threading.Thread(target=self._keep_calling, args=(silent,), daemon=True).start()
@@ -250,7 +288,7 @@ class Members:
 
         Returns where its state directory is. Nothing is ended if another such directory `is_free`.
         """
-        local = [member for member in self.alive() if is_loopback(member.ip) or member.ip == member.launcher_ip]
+        local = [member for member in self.alive() if self.network.is_here(member)]
         started = [member for member in local if member.starter]
         if not local or not self._own.workers or (is_free and not started):
             return None
@@ -281,7 +319,7 @@ class Members:
             self._changed.notify_all()
         self._pending.close()
         if self.finished and self._job is not None:
-            self._remove_record(self._job)
+            self._record.remove(self._job)
         text = "the job has finished" if self.finished else "the job has ended early; its launcher says why"
         ended = [member for member in connected if self._ends_with_launcher(member)]
         for member in ended:
@@ -317,30 +355,10 @@ class Members:
         again = "run the job again"
         if self._afresh:
             again += " without --start-afresh, and"
-        return [f"heturun: {kept}; to continue, {again} with --listen {self._port} --key-file {key_file}"]
-
-    # --- the record beside the key file, for a launcher whose host has lost its disk
-
-    def _recorded(self) -> StoredJob | None:
-        if self._record is None:
-            return None
-        return stored_job.read_record(self._record, self._digest)
-
-    def _write_record(self, job: StoredJob) -> None:
-        if self._record is None or not job.saved or self._closed or self.superseded:
-            return
-        try:
-            stored_job.write_record(self._record, job, self._digest)
-        except UserError as error:
-            if not self._record_has_failed:
-                self._note(
-                    f"warning: {error}; if this host loses its disk, start the other hosts before a new launcher"
-                )
-            self._record_has_failed = True
-
-    def _remove_record(self, job: StoredJob) -> None:
-        if self._record is not None:
-            stored_job.remove_record(self._record, self._digest, job.run)
+        listen = f"--listen {self._port}"
+        if self.network.is_relayed:
+            listen += " --relay"
+        return [f"heturun: {kept}; to continue, {again} with {listen} --key-file {key_file}"]
 
     # --- the list
 
@@ -368,14 +386,10 @@ class Members:
     def _missing(self) -> list[str]:
         return [host for host in self._nodes if host not in self._members]
 
-    def address(self, host: str) -> str:
-        """Return where the other hosts reach a member's service; raises `OSError` if it is gone."""
-        return admission.public_address(self._member(host), self.alive())
-
     def ask(self, host: str, message: wire.ControlMessage, *, timeout_s: float) -> wire.ControlMessage:
         """Return a member's reply to a request; raises `OSError` if it is gone, is silent, or its handler fails."""
         message = {**message, "attempt": self.attempt}
-        return requests.call(self._member(host).address, self._key, message, timeout_s=timeout_s)
+        return self.network.ask(self._member(host), message, timeout_s=timeout_s)
 
     def check(self, timeout_s: float = 5.0) -> None:
         """Drop the members that do not answer within `timeout_s`. One that lives dials again."""
@@ -434,6 +448,7 @@ class Members:
             if self._members.get(member.name) is not member:
                 return
             del self._members[member.name]
+            self.network.remove(member)
             self._changed.notify_all()
         if not self._closed:
             self.on_change()
@@ -454,6 +469,7 @@ class Members:
             self._has_begun = True
             self.awaits_snapshots = False
             self._update(attempt=self.attempt + 1)
+            self.network.begin_attempt(self.attempt)
             return self.attempt
 
     def remember(self, description: Mapping[str, Any]) -> None:
@@ -482,32 +498,35 @@ class Members:
         self._update(reference=reference, version=version)
 
     def _update(self, **changes: Any) -> None:
-        """Change the stored job, and send it to all members. Lost ones stay listed: they may live, or come back."""
+        """Change the stored job, and send it to all members."""
         with self._changed:
             if self._job is not None:
-                present = [self.address(host) for host in self._members]
-                hosts_now = {wire.split_address(address)[0] for address in present}
-                absent = [address for address in self._job.members if wire.split_address(address)[0] not in hosts_now]
-                members = (*present, *absent[:MAX_ABSENT])
-                self._job = replace(self._job, port=self._port, members=members, **changes)
-                self._write_record(self._job)
+                self._job = replace(self._job, port=self._port, members=self._addresses(self._job), **changes)
+                if not self._closed and not self.superseded:
+                    self._record.write(self._job)
                 for member in self._members.values():
                     with suppress(OSError):  # its thread notices
                         member.channel.send({"type": "job", "name": member.name, "job": self._job.to_values()})
             self._changed.notify_all()
 
+    def _addresses(self, job: StoredJob) -> tuple[str, ...]:
+        """Return the members' addresses for the job's record. Lost ones stay listed if a launcher could call them."""
+        present = [self.network.address(member) for member in self._members.values()]
+        if job.is_relayed or self.network.is_relayed:
+            return tuple(present)
+        hosts_now = {wire.split_address(address)[0] for address in present}
+        absent = [address for address in job.members if wire.split_address(address)[0] not in hosts_now]
+        return (*present, *absent[:MAX_ABSENT])
+
     def routes(self) -> Routes:
         """Return which members are this machine, and the launcher's address as seen from each."""
-        towards = {
-            member.name: LOOPBACK if is_loopback(member.launcher_ip) else member.launcher_ip for member in self.alive()
-        }
+        towards = {member.name: self.network.control_ip(member) for member in self.alive()}
         return Routes(frozenset(host for host, ip in towards.items() if ip == LOOPBACK), towards, None, None)
 
-    def launch(self, launch: LaunchCommand, plan: ProcessPlan, routes: Routes, port: int, key: bytes) -> HostedAgent:
-        """Have a member start the agent of `launch`, for the control server with this port and key."""
+    def launch(self, launch: LaunchCommand, plan: ProcessPlan, control: ControlServer, key: bytes) -> HostedAgent:
+        """Have a member start the agent of `launch`, for the attempt's control server, which has this key."""
         host = plan.who(launch.ranks[0]).host
-        members = self.alive()
-        member = next((candidate for candidate in members if candidate.name == host), None)
+        member = self._members.get(host)
         shape = JobShape.of(plan)
         reference = None if self._job is None else self._job.reference
         if reference is not None and shape.layout.partitions:  # a joined host's command need not give --pipeline
@@ -519,13 +538,19 @@ class Members:
             ranks=launch.ranks,
             incarnation=launch.incarnation,
             host=host,
-            address=LOOPBACK if member is None else admission.public_ip(member, members),
-            launcher=routes.launcher.get(host, LOOPBACK),
-            port=port,
+            address=LOOPBACK if member is None else self.network.workers_ip(member),
+            port=control.port,
             key=key.hex(),
             lost_s=plan.lost_s,
         )
-        return HostedAgent(launch, assignment, None if member is None else member.address, self._key)
+
+        def connect() -> wire.Channel:
+            if member is None:
+                raise ConnectionError("it has left the job")
+            return self.network.connect(member, timeout_s=REACH_S, lost_s=plan.lost_s)
+
+        self.network.set_control_server(control)
+        return HostedAgent(launch, assignment, connect)
 
     # --- a service's connection
 
@@ -533,8 +558,12 @@ class Members:
         self._pending.serve(self._key, self._serve, lost_s=requests.SILENT_S)
 
     def _serve(self, channel: wire.Channel) -> None:
+        channel.set_timeout(HELLO_S)
+        hello = channel.receive()
+        channel.set_timeout(None)
+        if hello is not None and self.network.take_over(hello, channel):
+            return
         with closing(channel), suppress(OSError):  # the host has gone
-            hello = channel.receive()
             peer = channel.peer_address
             if hello is None:
                 return
@@ -552,6 +581,7 @@ class Members:
         if mismatch is not None:
             return mismatch
         member = Member.of(hello, channel)
+        self.network.greet(member)
         with self._changed:
             self._connected.add(member)
             self._changed.notify_all()
@@ -580,7 +610,9 @@ class Members:
             return self._add(member, hostname)
         self._until(lambda: self._job is not None, None)
         assert self._job is not None
-        if member.was_admitted and member.stored is not None and member.stored.run == self._job.run:
+        if member.returns_to(self._job):
+            if member.stored is not None and member.stored.is_relayed:  # no host has had to reach it so far
+                return self.network.why_unreachable(member) or self._add(member, hostname)
             return self._add(member, hostname)
         other_job = admission.why_other_job(member, self._job, self._digest)
         if other_job:
@@ -589,10 +621,10 @@ class Members:
             return "an earlier launcher has started its service, for another job"
         self._until(lambda: self._job is not None and self._job.reference is not None, None)
         assert self._job.reference is not None
-        problem = admission.why_unreachable(member, self.alive(), self._key)
+        problem = self.network.why_unreachable(member)
         problem = problem or admission.why_different(member, self._job.reference)
         with self._admitting:  # others may have joined meanwhile
-            problem = problem or admission.why_unreachable(member, self.alive(), self._key)
+            problem = problem or self.network.why_unreachable(member)
             if problem:
                 return problem
             return self._add(member, hostname)
@@ -625,6 +657,7 @@ class Members:
                 else:
                     self._job = replace(job, attempt=_outranking(stored.attempt))
             if not self.superseded:
+                self.network.add(member)
                 self._members[host] = member
                 self._update(saved=self.has_saved or member.saved_step is not None)
                 if host == self._own.host and self._key_file is not None:

@@ -113,7 +113,7 @@ class Relauncher:
         grace_s = float(first.env.get(GRACE_VARIABLE) or DEFAULT_GRACE_S)
         self._waiter = Waiter(members, keeper, self._saves, console.note, grace_s=grace_s)
         self._state = ReplanState(rules=rules, paused_at=time.monotonic())
-        self._replanner = Replanner(Launch(first.placement), MemberLinks(members).slow)
+        self._replanner = Replanner(Launch(first.placement), MemberLinks(members).slow, relay_host=members.relay_host)
         pipelines = first.placement.num_pipelines
         self._attempt = Attempt(number=0, job=secrets.randbits(62), first_pipelines=pipelines, resumes=False)
         self._trained: Launch | None = None  # the last layout that has trained
@@ -219,7 +219,7 @@ class Relauncher:
         if launch.placement.num_pipelines < self._min_replicas:
             return f"{self._hosts.describe()} cannot hold --min-replicas {self._min_replicas} pipelines"
         try:
-            check_encryption(self._process_plan(launch))
+            check_encryption(self._process_plan(launch), relay=self._members.relay_host is not None)
         except UserError as error:
             return str(error)
         return ""
@@ -444,6 +444,7 @@ def relaunch_job(plan: ProcessPlan, options: Namespace, *, guessed: bool) -> int
     members = Members(
         plan,
         listen=options.listen,
+        relay=options.relay,
         key_file=options.key_file,
         identity=options.identity,
         timeout_s=faults.start_s,

@@ -54,6 +54,7 @@ class Replanner:
 
     Args:
         slow_links: measures the links between some hosts, which may take seconds.
+        relay_host: the host through which all others reach each other, under --relay.
 
     Attributes:
         workload: the text that the workers have published.
@@ -61,10 +62,15 @@ class Replanner:
     """
 
     def __init__(
-        self, launch: Launch, slow_links: Callable[[Sequence[Member]], Sequence[LinkCost]] = lambda _: ()
+        self,
+        launch: Launch,
+        slow_links: Callable[[Sequence[Member]], Sequence[LinkCost]] = lambda _: (),
+        *,
+        relay_host: str | None = None,
     ) -> None:
         self.workload: str | None = None
         self._slow_links = slow_links
+        self._relay_host = relay_host
         self._links: Sequence[LinkCost] = ()  # as the last proposal has found them
         self._forecast_links: Sequence[LinkCost] = ()
         self._offers: dict[Device, Offer] = {}  # of all devices that have had a worker
@@ -111,7 +117,7 @@ class Replanner:
             self._forecast = None
             self._forecast_links = links
         if self._forecast is None and self.workload is not None and self.launch.layout is not None:
-            workload = _with_links(Workload.from_json(self.workload), links)
+            workload = self._with_links(Workload.from_json(self.workload), links)
             self._forecast = predict(workload, self._running_offers(), self.launch.layout)
             self.launch = replace(
                 self.launch, schedule=self._forecast.schedule, samples_per_s=self._forecast.samples_per_s
@@ -146,7 +152,7 @@ class Replanner:
         """Predict the seconds for the state of the running attempt, with `lost` pipelines, to reach `launch`."""
         if self.workload is None or self.launch.layout is None or launch.layout is None:
             return 0.0
-        workload = _with_links(Workload.from_json(self.workload), self._links)
+        workload = self._with_links(Workload.from_json(self.workload), self._links)
         running = state_transfer.blocks_of_workers(self.launch.placement, self.launch.layout)
         writer = min(set(range(len(running))) - set(lost), default=0)
         readers = state_transfer.blocks_of_workers(launch.placement, launch.layout)
@@ -173,7 +179,13 @@ class Replanner:
     ) -> Launch | None:
         links = () if workload.bandwidth else self._slow_links(members)
         self._links = links
-        return _best(_with_links(workload, links), offers, current)
+        return _best(self._with_links(workload, links), offers, current)
+
+    def _with_links(self, workload: Workload, links: Sequence[LinkCost]) -> Workload:
+        """Add the links that the user's profile lacks, and the relay that they share."""
+        profile = workload.profile
+        new = [link for link in links if profile.link(link.source, link.target) is None]
+        return replace(workload, profile=replace(profile, links=(*profile.links, *new)), relay_host=self._relay_host)
 
     def to_values(self) -> dict[str, Any]:
         """Return what another launcher needs to go on, as JSON values. It measures the devices again."""
@@ -222,13 +234,6 @@ class Replanner:
             free_bytes = self._free_memory.get(offer.device, at_admission)
             limited.append(offer._replace(memory_bytes=min(free_bytes, offer.memory_bytes or free_bytes)))
         return limited
-
-
-def _with_links(workload: Workload, links: Sequence[LinkCost]) -> Workload:
-    """Add the links that the user's profile lacks."""
-    profile = workload.profile
-    new = [link for link in links if profile.link(link.source, link.target) is None]
-    return replace(workload, profile=replace(profile, links=(*profile.links, *new)))
 
 
 def _unmeasured(device: Device, member: Member, workload: Workload | None) -> Offer:

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import tempfile
 import threading
+from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -125,19 +126,18 @@ class ServiceStarter:
 
 
 class HostedAgent(Launched):
-    """An agent that the service at `address` runs; None stands for a host that is gone."""
+    """An agent that a host's service runs. `connect` reaches that service, or raises `OSError`."""
 
-    def __init__(self, launch: LaunchCommand, assignment: Assignment, address: str | None, key: bytes) -> None:
+    def __init__(self, launch: LaunchCommand, assignment: Assignment, connect: Callable[[], wire.Channel]) -> None:
         super().__init__(launch)
         self._channel: wire.Channel | None = None
-        self._status, self._ended = LOST_STATUS, threading.Event()
-        threading.Thread(target=self._run, args=(assignment, address, key), daemon=True).start()
+        self._status = LOST_STATUS
+        self._ended = threading.Event()
+        threading.Thread(target=self._run, args=(assignment, connect), daemon=True).start()
 
-    def _run(self, assignment: Assignment, address: str | None, key: bytes) -> None:
+    def _run(self, assignment: Assignment, connect: Callable[[], wire.Channel]) -> None:
         try:
-            if address is None:
-                raise ConnectionError("it has left the job")
-            with closing(wire.connect(address, key, timeout_s=requests.CONNECT_S, lost_s=assignment.lost_s)) as channel:
+            with closing(connect()) as channel:
                 channel.send({"type": "run", **assignment.to_values()})
                 self._channel = channel
                 if not self.signalled:

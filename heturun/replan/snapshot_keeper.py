@@ -29,10 +29,9 @@ WORK_S = 3600.0  # for a host to fetch or verify a part
 
 
 class Hosts(Protocol):
-    """What the keeper needs of `Members`; a member has a `name` and may be `leaving`."""
+    """What the keeper needs of `Members`; a member has a `name` and an `id`, and may be `leaving`."""
 
     def alive(self) -> Sequence[Any]: ...
-    def address(self, name: str) -> str: ...
     def ask(self, name: str, message: ControlMessage, *, timeout_s: float) -> ControlMessage: ...
 
 
@@ -170,7 +169,7 @@ class SnapshotKeeper:
         self._resumed = newest
         self._completed = set()
         self._resumed_step = 0 if newest is None else newest.step
-        self._ask_all(self._alive(), BEGIN, newest, begins=attempt, peers=self._addresses(self._alive()))
+        self._ask_all(self._alive(), BEGIN, newest, begins=attempt, peers=self._ids(self._alive()))
         return True
 
     def _may_return(self) -> bool:
@@ -226,7 +225,7 @@ class SnapshotKeeper:
     def _make(self, inventories: Inventories, copy: Copy) -> bool:
         holders = plan.holders(inventories, copy.snapshot, copy.part)
         others = sorted(inventories.keys() - {*holders, copy.target})  # they may have its frozen weights
-        sources = self._addresses([*holders, *others])
+        sources = self._ids([*holders, *others])
         try:
             self._ask(copy.target, {"type": FETCH, "snapshot": str(copy.snapshot), "part": copy.part, "peers": sources})
         except OSError as error:
@@ -240,12 +239,10 @@ class SnapshotKeeper:
     def _alive(self) -> list[str]:
         return [member.name for member in self._hosts.alive()]
 
-    def _addresses(self, hosts: Iterable[str]) -> list[str]:
-        addresses = []
-        for host in hosts:
-            with suppress(OSError):  # it is gone
-                addresses.append(self._hosts.address(host))
-        return addresses
+    def _ids(self, hosts: Iterable[str]) -> list[str]:
+        """Return the ids by which requests name those of these hosts that are still there."""
+        ids = {member.name: member.id for member in self._hosts.alive()}
+        return [ids[host] for host in hosts if host in ids]
 
     def _ask_all(
         self, hosts: Iterable[str], kind: str, snapshot: SnapshotId | None = None, **fields: Any

@@ -20,7 +20,7 @@ import threading
 import time
 from typing import Any
 
-from pipeline.cluster.cipher import Cipher
+from pipeline.cluster.cipher import TAG_BYTES, Cipher
 
 ControlMessage = dict[str, Any]
 
@@ -32,6 +32,7 @@ RETRY_PAUSES_S = (0.1, 0.3, 0.9)  # pauses before reconnecting: a busy server dr
 LOST_S = 5  # an unreachable host counts as lost after about this long
 OUTAGE_S = 120  # the same for elastic jobs, which keep training through a network outage
 PROBE_AFTER_S = 2  # idle time before TCP keep-alive probes start, one per second
+SLOW_PROBE_S = 15  # between the probes that only keep a NAT from forgetting a connection
 TCP_INFO_BYTES, LAST_ACK_RECEIVED = 104, 56  # size of Linux's tcp_info, offset of tcpi_last_ack_recv (ms)
 
 
@@ -44,10 +45,12 @@ class Channel:
     """
 
     def __init__(self, sock: socket.socket, *, sends: Cipher, receives: Cipher, lost_s: int = LOST_S) -> None:
-        self._sock, self._sends, self._receives = sock, sends, receives
+        self.sock = sock
+        self._sends = sends
+        self._receives = receives
         self._sending = threading.Lock()
         sock.settimeout(None)
-        _keep_alive(sock, lost_s)
+        self.set_lost_after(lost_s)
 
     def send(self, message: ControlMessage) -> None:
         """Send one message; raise `OSError` if the connection is broken."""
@@ -57,7 +60,7 @@ class Channel:
         """Send one frame of raw bytes, less than `MAX_FRAME_BYTES`; the peer must expect it."""
         with self._sending:
             frame = self._sends.encrypt(data)
-            self._sock.sendall(struct.pack(">I", len(frame)) + frame)
+            self.sock.sendall(struct.pack(">I", len(frame)) + frame)
 
     def receive(self) -> ControlMessage | None:
         """Return the next message, or None if the connection has ended or the message fails authentication."""
@@ -67,28 +70,38 @@ class Channel:
             return None
         return message if isinstance(message, dict) else None
 
-    def receive_bytes(self) -> bytes | None:
-        """Return the next frame as raw bytes, or None as `receive` does."""
+    def receive_bytes(self, max_bytes: int = MAX_FRAME_BYTES) -> bytes | None:
+        """Return the next frame as raw bytes; None as `receive` does, and if it is longer than `max_bytes`."""
         try:
-            (length,) = struct.unpack(">I", _read(self._sock, 4))
-            return None if length > MAX_FRAME_BYTES else self._receives.decrypt(_read(self._sock, length))
+            (length,) = struct.unpack(">I", _read(self.sock, 4))
+            if length > max_bytes + TAG_BYTES:
+                return None
+            return self._receives.decrypt(_read(self.sock, length))
         except (OSError, EOFError, ValueError):
             return None
 
     def set_timeout(self, seconds: float | None) -> None:
         """Treat the connection as ended if a send or receive makes no progress for this long."""
-        self._sock.settimeout(seconds)
+        self.sock.settimeout(seconds)
+
+    def set_lost_after(self, lost_s: int) -> None:
+        """Fail once the peer's host has been silent for this long, or the peer has read nothing that waits for it."""
+        _keep_alive(self.sock, idle_s=PROBE_AFTER_S, every_s=1, probes=lost_s - PROBE_AFTER_S, stalled_s=lost_s)
+
+    def allow_pauses(self) -> None:
+        """Let the peer stop reading for any time. The caller must have another way to notice a lost host."""
+        _keep_alive(self.sock, idle_s=SLOW_PROBE_S, every_s=SLOW_PROBE_S, probes=OUTAGE_S // SLOW_PROBE_S, stalled_s=0)
 
     def finish(self) -> None:
         """Shut down the sending direction; messages already sent are still delivered."""
         with contextlib.suppress(OSError):  # the peer closed first
-            self._sock.shutdown(socket.SHUT_WR)
+            self.sock.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
         """Close the connection and wake a thread that is blocked in `receive`."""
         with contextlib.suppress(OSError):  # already disconnected
-            self._sock.shutdown(socket.SHUT_RDWR)
-        self._sock.close()
+            self.sock.shutdown(socket.SHUT_RDWR)
+        self.sock.close()
 
     @property
     def silent_s(self) -> float:
@@ -96,7 +109,7 @@ class Channel:
         if sys.platform != "linux":
             return 0.0
         try:
-            info = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES)
+            info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES)
         except OSError:
             return 0.0  # closed
         (milliseconds,) = struct.unpack_from("=I", info, LAST_ACK_RECEIVED)
@@ -105,11 +118,11 @@ class Channel:
     @property
     def local_address(self) -> str:
         """The address of this end, at which the peer can reach this host."""
-        return plain_address(str(self._sock.getsockname()[0]))
+        return plain_address(str(self.sock.getsockname()[0]))
 
     @property
     def peer_address(self) -> str:
-        return plain_address(str(self._sock.getpeername()[0]))
+        return plain_address(str(self.sock.getpeername()[0]))
 
 
 def connect(address: str, key: bytes, *, timeout_s: float, lost_s: int = LOST_S) -> Channel:
@@ -129,6 +142,11 @@ def connect(address: str, key: bytes, *, timeout_s: float, lost_s: int = LOST_S)
 
 def _connect(address: str, key: bytes, *, timeout_s: float, lost_s: int) -> Channel:
     sock = socket.create_connection(split_address(address), timeout=timeout_s)
+    return connected(sock, key, address, lost_s=lost_s)
+
+
+def connected(sock: socket.socket, key: bytes, address: str, *, lost_s: int) -> Channel:
+    """Return the client's channel for a new connection, or close it and raise as `client_handshake`."""
     try:
         nonces = client_handshake(sock, key, address)
     except OSError:
@@ -142,10 +160,14 @@ def client_handshake(sock: socket.socket, key: bytes, address: str) -> bytes:
 
     Raises:
         PermissionError: the peer at `address` does not hold the key.
-        OSError: timeout.
+        OSError: timeout, or the peer has not begun the handshake.
     """
     try:
-        theirs, ours = _read(sock, NONCE_BYTES), os.urandom(NONCE_BYTES)
+        theirs = _read(sock, NONCE_BYTES)
+    except EOFError as error:  # a proxy that maps a port accepts connections even while nothing listens behind it
+        raise ConnectionResetError(f"{address} closed the connection at once") from error
+    ours = os.urandom(NONCE_BYTES)
+    try:
         sock.sendall(ours + _digest(key, b"c" + theirs + ours))
         answer = _read(sock, DIGEST_BYTES)
     except EOFError as error:
@@ -225,14 +247,16 @@ def _read(sock: socket.socket, count: int, deadline: float | None = None) -> byt
     return b"".join(parts)
 
 
-def _keep_alive(sock: socket.socket, lost_s: int) -> None:
+def _keep_alive(sock: socket.socket, *, idle_s: int, every_s: int, probes: int, stalled_s: int) -> None:
+    if sock.family == socket.AF_UNIX:  # a relayed stream, which the relay closes when its peer is lost
+        return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (
-        ("TCP_KEEPIDLE", PROBE_AFTER_S),
-        ("TCP_KEEPINTVL", 1),
-        ("TCP_KEEPCNT", lost_s - PROBE_AFTER_S),
-        ("TCP_USER_TIMEOUT", lost_s * 1000),
+        ("TCP_KEEPIDLE", idle_s),
+        ("TCP_KEEPINTVL", every_s),
+        ("TCP_KEEPCNT", probes),
+        ("TCP_USER_TIMEOUT", stalled_s * 1000),
     ):
         if hasattr(socket, name):  # Linux only
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

@@ -18,6 +18,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from pipeline.cluster import channel
+from pipeline.cluster.relay.client import connect_channel, local_gateway
 from pipeline.cluster.version_check import version_info
 from pipeline.core.clock_offset import HostClock, estimate_offset
 
@@ -69,7 +70,9 @@ class LauncherClient:
         lost_s: int = channel.LOST_S,
     ) -> None:
         try:
-            self._channel = channel.connect(address, bytes.fromhex(key), timeout_s=CONNECT_S, lost_s=lost_s)
+            self._channel = connect_channel(
+                address, bytes.fromhex(key), local_gateway(), timeout_s=CONNECT_S, lost_s=lost_s
+            )
             self._channel.send({"type": "process", "rank": rank, "incarnation": incarnation, **version_info()})
         except OSError as error:
             raise ConnectionError(f"rank {rank} cannot reach the launcher at {address}: {error}") from error

@@ -85,12 +85,12 @@ class PendingConnections:
     def close(self) -> None:
         """Stop listening and drop the pending connections."""
         self._closed = True
-        _hang_up(self._listener)
+        hang_up(self._listener)
         self._listener.close()
         with self._lock:
             waiting = list(self._waiting)
         for sock in waiting:
-            _hang_up(sock)
+            hang_up(sock)
 
     def _drop_oldest(self, count: int) -> None:
         """Shut down the `count` oldest pending connections; their handler threads close them."""
@@ -99,7 +99,7 @@ class PendingConnections:
             for sock in oldest:
                 del self._waiting[sock]
         for sock in oldest:
-            _hang_up(sock)
+            hang_up(sock)
 
 
 def raise_file_limit() -> None:
@@ -110,7 +110,7 @@ def raise_file_limit() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
-def _hang_up(sock: socket.socket) -> None:
+def hang_up(sock: socket.socket) -> None:
     """Shut a socket down, waking any thread that is blocked on it."""
     with contextlib.suppress(OSError):  # already disconnected
         sock.shutdown(socket.SHUT_RDWR)

@@ -19,6 +19,7 @@ import socket
 import tempfile
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import timedelta
@@ -28,8 +29,10 @@ from typing import Any, NamedTuple, Protocol
 from torch.distributed import PrefixStore, Store, TCPStore  # type: ignore[attr-defined]
 
 from pipeline.cluster.authenticated_store import authenticated, job_key
+from pipeline.cluster.channel import join_address, split_address
 from pipeline.cluster.progress import BOARD, ProgressDeadline, SharedValues, StoreValues
 from pipeline.cluster.rank_info import RankInfo, import_mpi
+from pipeline.cluster.relay import client as relay
 from pipeline.core.clock_offset import HostClock
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.startup import listen_to_progress
@@ -348,14 +351,17 @@ def _published_store(
     try:
         if serves:
             store, place = _serve(address, timeout_s)
-            control.publish(name, json.dumps(place))
-            return store
-        host, port = json.loads(_lookup(control, name, ProgressDeadline(timeout_s)))
+            lease = relay.expose(join_address(*place))
+            control.publish(name, lease.address)
+        else:
+            lease = relay.stand_in(_lookup(control, name, ProgressDeadline(timeout_s)))
+            store = _connect(split_address(lease.address), timeout_s=timeout_s, rank_zero=who)
     except ConnectionError as error:
         raise PeerLost(f"the launcher went away: {error}") from error
     except TimeoutError as error:
         raise PeerLost(f"waited {timeout_s:g} s for {who} to publish its address") from error
-    return _connect((host, port), timeout_s=timeout_s, rank_zero=who)
+    weakref.finalize(store, lease.close)  # a clone of the store connects again
+    return store
 
 
 def _lookup(control: LauncherConnection, name: str, deadline: ProgressDeadline) -> str:

@@ -33,9 +33,7 @@ class StageLink:
         self._where = f"pipeline {world.pipeline}"
         world.barrier(CONNECTING)
         store = AuthenticatedStore(world.store_of_pipeline("link"), world.job_key or b"")
-        self._groups: list[Any] = [
-            dist.ProcessGroupGloo(store, self.rank, self.size, timedelta(seconds=world.timeout_s))
-        ]
+        self._groups: list[Any] = [world.standalone_group(store, self.rank, self.size)]
         store.detach()  # the next run of this process may need its port
         weakref.finalize(self, self._groups.clear)  # also at exit, where MPI would wait for a peer that waits here
 

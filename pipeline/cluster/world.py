@@ -36,6 +36,8 @@ from pipeline.cluster.exit_handler import abort_mpi, control_channel, is_seconda
 from pipeline.cluster.json_collectives import broadcast_value, gather_values_at
 from pipeline.cluster.progress import ProgressDeadline, naming_stalled_phases, wait_for_keys
 from pipeline.cluster.rank_info import RankInfo, identify, import_mpi
+from pipeline.cluster.relay import gloo as relayed_gloo
+from pipeline.cluster.relay.client import is_relayed
 from pipeline.cluster.rendezvous import (
     LauncherConnection,
     Rendezvous,
@@ -184,6 +186,7 @@ class World:
         self.amp_source = "flag"  # or "keyword" or "trainer": where the user sets mixed precision, for remedies
         self.oversubscribed = me.local_size > len(available_cores())  # if so, busy-waiting must be avoided
         self.uses_nccl = False  # whether replicas may all-reduce with NCCL; set by connect()
+        self.uses_relay = False  # whether torch.distributed crosses hosts through the relay; set by connect()
         self._hosts = tuple(worker.device.host for worker in self._workers)
         self.control = control
         self.incarnation = int(os.environ.get("HETURUN_INCARNATION", "0"))
@@ -316,7 +319,12 @@ class World:
 
     def _join_torch(self, store: Any, rank: int, size: int) -> None:
         timeout = timedelta(seconds=self.timeout_s)
-        dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=timeout)
+        dist.init_process_group(self._gloo_backend(), store=store, rank=rank, world_size=size, timeout=timeout)
+
+    def _gloo_backend(self) -> str:
+        if self.uses_relay:
+            return relayed_gloo.register_backend()
+        return "gloo"
 
     def _rendezvous_job(self, control: LauncherConnection | None) -> list[PeerInfo]:
         """Rendezvous with all ranks of the job and check that they are on the layout's hosts."""
@@ -341,8 +349,12 @@ class World:
 
     def _choose_transport(self, peers: Sequence[PeerInfo], oversubscribed: bool) -> None:
         """Set the transport choices on which all of `peers` must agree."""
-        self.peers, self.shares_gpu, self.oversubscribed = peers, nccl_fails(peers), oversubscribed
-        self.uses_nccl = self.device.type == "cuda" and not self.shares_gpu and dist.is_nccl_available()
+        self.peers = peers
+        self.shares_gpu = nccl_fails(peers)
+        self.oversubscribed = oversubscribed
+        self.uses_relay = is_relayed() and len({peer.host for peer in peers}) > 1
+        has_own_gpu = self.device.type == "cuda" and not self.shares_gpu
+        self.uses_nccl = has_own_gpu and not self.uses_relay and dist.is_nccl_available()
 
     def open_store(self, control: LauncherConnection | None) -> None:
         """Open the job-wide store, unless it is open. All ranks call it; `connect` does so where it is needed."""
@@ -407,7 +419,16 @@ class World:
 
     def group(self, ranks: Sequence[int], backend: str = "gloo") -> Any:
         """Create a process group. All ranks of the job must create all groups, in the same order."""
+        if backend == "gloo":
+            backend = self._gloo_backend()
         return dist.new_group(list(ranks), timeout=timedelta(seconds=self.timeout_s), backend=backend)
+
+    def standalone_group(self, store: Any, rank: int, size: int) -> Any:
+        """Create a Gloo group that torch.distributed does not know of, and so does not destroy."""
+        timeout = timedelta(seconds=self.timeout_s)
+        if self.uses_relay:
+            return relayed_gloo.relayed_group(store, rank, size, timeout)
+        return dist.ProcessGroupGloo(store, rank, size, timeout)
 
     def store_of_pipeline(self, name: str) -> Any:
         """Return a part of the store for the workers of this pipeline, if it has a `pipeline_group`."""

@@ -45,6 +45,7 @@ from pipeline.cluster.launcher_client import (
     LauncherClient,
 )
 from pipeline.cluster.pending_connections import raise_file_limit
+from pipeline.cluster.relay import client as relay
 from pipeline.cluster.signals import HelperSignals
 from pipeline.cluster.spawn import spawn
 from pipeline.coordination.journal_file import JournalFile
@@ -343,17 +344,19 @@ def main() -> None:
     signals = _end_on_signals(coordinator)
     if options.until_eof:
         coordinator.end_with_stdin()
+    exposed = relay.expose(coordinator.address)
     control = LauncherClient.from_environment(on_push=lambda message: _watch(coordinator, signals, message))
     if control is not None:
         coordinator.on_probe = partial(control.publish, COORDINATOR_ALIVE, "")
         coordinator.on_serving = partial(control.publish, COORDINATOR_SERVING, "")
-        control.publish(COORDINATOR, coordinator.address)
+        control.publish(COORDINATOR, exposed.address)
         coordinator.on_stopped = partial(control.publish, STOPPED)
         coordinator.on_server = lambda what, number: control.publish(what, f"server{number}")
     else:
         print(f"coordinator {coordinator.address}", flush=True)
     # The launcher ends it, so that a worker that returns late still learns that the job is over.
     coordinator.run(for_ever=control is not None)
+    exposed.close()
     coordinator.close()
     if control is not None:
         control.close()

@@ -17,6 +17,7 @@ NO_ENCRYPTION = "HETURUN_NO_ENCRYPTION"
 REQUIRE_ENCRYPTION = "HETURUN_REQUIRE_ENCRYPTION"
 HOST_DIRECTORY = "HETURUN_HOST_DIRECTORY"  # under --replan: where this host keeps its state of the job
 ATTEMPT = "HETURUN_ATTEMPT"  # under --replan: the number of the attempt
+RELAY_GATEWAY = "HETURUN_RELAY_GATEWAY"  # under --relay: the name of this host's gateway
 PROBE = "HETURUN_PROBE"  # a file: compare this command with the job that its host is to join, and do not train
 
 

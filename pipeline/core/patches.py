@@ -75,6 +75,11 @@ DORA_WEIGHT = Patch(
     "dora.dequantize_module_weight",
     "On a CPU it replaces a quantised layer's Parameter in every forward, and stages know their weights by identity.",
 )
+GLOO_OPTIONS = Patch(
+    "torch",
+    "ProcessGroupGloo._Options _Options._devices _Options._timeout",
+    "Under --relay each rank listens at a loopback address of its own; the public constructor takes only an interface.",
+)
 
 # --- a program under --trainer
 

@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 
 from pipeline.core.memory_footprint import NO_FOOTPRINT
 from pipeline.models.memory_terms import block_memory
+from pipeline.planning.links import occupied_links
 from pipeline.planning.problem import Assignment, Problem, Strategy, free_links
 from pipeline.schedules.orders import SCHEDULES, Schedule
 from pipeline.schedules.pipeline_spec import PipelineSpec
@@ -191,10 +192,19 @@ class CostTables:
         Pipelines that cross between the same two hosts share the link. The outer boundaries cost nothing.
         """
         links = [list(zip(row, following, strict=True)) for row, following in pairwise(hosts)]
-        users = link_users(link for row in links for link in row)
+        users = self.stage_link_users([link for row in links for link in row])
         times = {link: self.message_seconds(link, count) for link, count in users.items()}
         nothing = [np.zeros_like(self.entering)] * len(hosts[0])
         return np.array([nothing, *([times[link] for link in row] for row in links), nothing])
+
+    def stage_link_users(self, links: Sequence[Link]) -> dict[Link, int]:
+        """Return `link_users` for the links from stages to their successors."""
+        relay_host = self.problem.relay_host
+        if relay_host is None:
+            return link_users(links)
+        # Gradients return through the relay too, where they meet activations in both directions.
+        returning = [(to, source) for source, to in links]
+        return link_users([*links, *returning], relay_host)
 
     def message_seconds(self, link: Link, users: int) -> Floats:
         """Return (i,) seconds in which a micro-batch's input to block i crosses a link that has this many users."""
@@ -264,7 +274,7 @@ class CostTables:
         """Return (stage, i, j) seconds per batch for which a ring all-reduce occupies its slowest link."""
         replicas = len(hosts[0])
         rings = [{(row[at - 1], row[at]) for at in range(replicas)} for row in hosts]
-        sharing = link_users(link for ring in rings for link in ring)
+        sharing = link_users([link for ring in rings for link in ring], self.problem.relay_host)
         share = self._ring_bytes(replicas)
         lines = [{(self.line(*link), sharing[link]) for link in ring} for ring in rings]
         slowest = [np.max([_on_line(line, share * users) for line, users in ring], axis=0) for ring in lines]
@@ -279,13 +289,24 @@ class CostTables:
         return self._lines[source, to]
 
 
-def link_users(links: Iterable[Link]) -> dict[Link, int]:
+def link_users(links: Iterable[Link], relay_host: str | None = None) -> dict[Link, int]:
     """Return how many of these transfers share each link; inside a host, every transfer has a link to itself.
 
     >>> link_users([("a", "b"), ("a", "b"), ("a", "a"), ("a", "a")])
     {('a', 'b'): 2, ('a', 'a'): 1}
+    >>> link_users([("r", "a"), ("a", "b"), ("b", "r")], relay_host="r")
+    {('r', 'a'): 2, ('a', 'b'): 2, ('b', 'r'): 2}
     """
-    return {(source, to): 1 if source == to else count for (source, to), count in Counter(links).items()}
+    transfers = Counter(links)
+    crossing = {(source, to): occupied_links(source, to, relay_host) for source, to in transfers if source != to}
+    load = Counter[Link]()
+    for transfer, occupied in crossing.items():
+        for link in occupied:
+            load[link] += transfers[transfer]
+    users = dict.fromkeys(transfers, 1)
+    for transfer, occupied in crossing.items():
+        users[transfer] = max(load[link] for link in occupied)
+    return users
 
 
 def _on_line(line: tuple[float, float], num_bytes: Floats) -> Floats:

@@ -19,8 +19,9 @@ from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from pipeline.models.partition import stage_ranges
-from pipeline.planning.cost_tables import CostTables, Link, link_users
+from pipeline.planning.cost_tables import CostTables, Link
 from pipeline.planning.device_types import resized
+from pipeline.planning.links import occupied_links
 from pipeline.planning.problem import SHORTEST_S, PipelinePlan, Problem, Proposal, Strategy
 
 Pipelines = tuple[PipelinePlan, ...]
@@ -92,7 +93,9 @@ class LayoutTimes:
         """Return a key that pipelines with equal devices and links have in common."""
         hosts = list(map(self.problem.host_of, devices))
         links = tuple((one == other, self._costs.line(one, other)) for one, other in pairwise((*hosts, hosts[0])))
-        return tuple(self.problem.devices[each][1] for each in devices), links
+        kinds = tuple(self.problem.devices[device][1] for device in devices)
+        on_relay = tuple(host == self.problem.relay_host for host in hosts)
+        return kinds, links, on_relay
 
     def _links_of(self, devices: tuple[int, ...]) -> list[Link]:
         """Return the link from each stage of a pipeline to the next."""
@@ -144,7 +147,7 @@ class LayoutTimes:
     def _users(self, pipelines: Pipelines) -> list[tuple[int, ...]]:
         """Return, for each pipeline, how many transfers share the link from each stage to the next."""
         links = [self._links(plan.devices) for plan in pipelines]
-        users = link_users(link for row in links for link in row)
+        users = self._costs.stage_link_users([link for row in links for link in row])
         return [tuple(users[link] for link in row) for row in links]
 
     def _times(self, pipelines: Pipelines) -> list[PipelineTime]:
@@ -240,13 +243,21 @@ class LayoutTimes:
 
     def _ring_s(self, devices: Sequence[int], nbytes: float) -> dict[object, float]:
         """Return how long each link of a ring is occupied. Between the CPUs of a host that is work, not waiting."""
-        found, problem = defaultdict[object, float](float), self.problem
-        for source, to in pairwise((*devices, devices[0])) if nbytes else ():
-            hosts = problem.host_of(source), problem.host_of(to)
-            if hosts[0] != hosts[1] or not problem.kind_of(source).is_cpu:
-                first_s, per_byte_s = self._costs.line(*hosts)
-                found[hosts if hosts[0] != hosts[1] else source] += first_s + per_byte_s * nbytes
-        return found
+        if not nbytes:
+            return {}
+        problem = self.problem
+        occupied_s = defaultdict[object, float](float)
+        for source, to in pairwise((*devices, devices[0])):
+            source_host = problem.host_of(source)
+            to_host = problem.host_of(to)
+            first_s, per_byte_s = self._costs.line(source_host, to_host)
+            seconds = first_s + per_byte_s * nbytes
+            if source_host != to_host:
+                for link in occupied_links(source_host, to_host, problem.relay_host):
+                    occupied_s[link] += seconds
+            elif not problem.kind_of(source).is_cpu:
+                occupied_s[source] += seconds
+        return occupied_s
 
     def load(self, pipelines: Pipelines) -> float:
         """Return an upper bound of the share of its memory that the fullest device needs."""

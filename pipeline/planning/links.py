@@ -7,6 +7,7 @@ from functools import cache, partial
 from pipeline.models.profile_file import Profile
 from pipeline.planning.problem import MessageTime
 
+OTHER_HOSTS = "*"  # the far end of a relay's link
 CLONE_SEPARATOR = "+"  # host w0+1 is a clone of w0
 INTRA_HOST_LINK = (1e-4, 2e9)  # default latency in seconds, and bytes per second
 INTER_HOST_LINK = (2e-4, 1.25e9)  # 10 Gbit/s
@@ -28,6 +29,22 @@ def link_between(source: str, to: str, *, profile: Profile | None, bandwidth: fl
     if source == to:
         return INTRA_HOST_LINK
     return INTER_HOST_LINK if bandwidth is None else (INTER_HOST_LINK[0], bandwidth)
+
+
+def occupied_links(source: str, to: str, relay_host: str | None) -> list[tuple[str, str]]:
+    """Return the links that a transfer between two hosts shares with others; each direction is a link.
+
+    >>> occupied_links("a", "b", None), occupied_links("a", "b", "a"), occupied_links("a", "b", "r")
+    ([('a', 'b')], [('a', '*')], [('*', 'r'), ('r', '*')])
+    """
+    if relay_host is None:
+        return [(source, to)]
+    links = []
+    if source != relay_host:
+        links.append((OTHER_HOSTS, relay_host))
+    if to != relay_host:
+        links.append((relay_host, OTHER_HOSTS))
+    return links
 
 
 def message_time(profile: Profile | None, bandwidth: float | None) -> MessageTime:

@@ -148,6 +148,7 @@ class Problem:
         input_bytes: of a whole batch at the first stage.
         recompute: whether layers keep only their inputs.
         accumulate: the batches per update.
+        relay_host: under --relay, the host whose link all transfers between hosts share.
         stage_bytes_per_s: a limit on every link between two stages, also inside a host.
         activation_compression: of the messages between stages on different hosts.
         max_workers: the most workers that a pipeline may have; by default the number of blocks.
@@ -164,6 +165,7 @@ class Problem:
     recompute: bool = False
     accumulate: int = 1
     message_s: MessageTime = free_links
+    relay_host: str | None = None
     stage_bytes_per_s: float = inf
     activation_compression: str | None = None
     ordered: bool = False  # stages may send over NCCL, whose launch order receives messages ahead of their use

@@ -26,6 +26,8 @@ from pipeline.checkpointing.frozen_weights import note_built_weights
 from pipeline.checkpointing.resume import resume_invariants
 from pipeline.checkpointing.weight_files import checkpoint_at, open_files
 from pipeline.cluster.launcher_client import IDENTITY
+from pipeline.cluster.relay.client import is_relayed
+from pipeline.cluster.relay.gloo import check_translation
 from pipeline.cluster.snapshots.store import FOLDER, SnapshotStore, local_store
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.cluster.version_check import version_string
@@ -35,6 +37,7 @@ from pipeline.core.extra_arguments import HOST_DIRECTORY, PROBE
 from pipeline.core.log import get_logger
 from pipeline.core.options.value_parsers import is_path
 from pipeline.core.plugins import is_plugin
+from pipeline.errors import UserError
 from pipeline.loading.loader import Batch, BatchReadable, Samples
 from pipeline.loading.seeding import TRAIN, seeded_for_sample
 from pipeline.models.origins import checksum
@@ -215,17 +218,31 @@ def _identify(identity: Identity, world: World, measure: Measure) -> None:
     text = json.dumps(identity)
     if PROBE not in os.environ:
         assert world.control is not None
+        if is_relayed():
+            check_translation()  # now, and not when the first host joins
         world.control.publish(IDENTITY, text)
         return
     request = _probe_request()
     problem = difference(_job_identity(), json.loads(text))
     if request["workers"] and not problem:  # without workers, this host is a member already
-        problem = _why_in_clear(identity["options"])
+        if request.get("relay"):
+            problem = _why_not_relayed()
+        else:
+            problem = _why_in_clear(identity["options"])
     devices: list[list[float]] = []
     if not problem:
         devices = measure(workers=request["workers"], gpus=request["gpus"])
     Path(os.environ[PROBE]).write_text(json.dumps({"problem": problem, "devices": devices}))
     raise SystemExit(0)
+
+
+def _why_not_relayed() -> str | None:
+    """Return why this host's Gloo cannot use the relay, if it cannot."""
+    try:
+        check_translation()
+    except UserError as error:
+        return str(error)
+    return None
 
 
 def _why_in_clear(options: Mapping[str, Any]) -> str | None:

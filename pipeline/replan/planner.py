@@ -204,6 +204,7 @@ class _Model:
             recompute=workload.recompute,
             accumulate=workload.accumulate,
             message_s=message_time(workload.profile, workload.bandwidth or None),
+            relay_host=workload.relay_host,
             activation_compression=workload.activation_compression,
             ordered=workload.profile.conditions.device != CPU,
             min_pipelines=min_pipelines,

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from itertools import accumulate, pairwise
 
 from pipeline.placement import Placement
-from pipeline.planning.links import message_time
+from pipeline.planning.links import message_time, occupied_links
 from pipeline.replan.workload import Layout, Workload
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import worker_of
@@ -34,7 +34,7 @@ def transfer_s(
     """Return the seconds in which the pipelines `readers` fetch the snapshot that the pipeline `writers` takes.
 
     A host fetches a writer's whole part if it needs any of it, and frozen weights one by one. The transfers from one
-    host share its link, and so do those to one host.
+    host share its link, and so do those to one host, and those through a relay.
 
     Args:
         lacking_frozen: the share of the job's frozen weights that each host has to fetch; 0 by default.
@@ -48,6 +48,7 @@ def transfer_s(
 
     sending_s: dict[str, float] = defaultdict(float)
     receiving_s: dict[str, float] = defaultdict(float)
+    occupied_s: dict[tuple[str, str], float] = defaultdict(float)
     for source, written in writers:
         part_bytes = (1 + workload.moments) * sum(costs[block].trained_bytes for block in written)
         for target, needed in needed_by_host.items():
@@ -57,4 +58,6 @@ def transfer_s(
             seconds = message_s(source, target, part_bytes + frozen_bytes * lacking_frozen.get(target, 0.0))
             sending_s[source] += seconds
             receiving_s[target] += seconds
-    return max([*sending_s.values(), *receiving_s.values()], default=0.0)
+            for link in occupied_links(source, target, workload.relay_host):
+                occupied_s[link] += seconds
+    return max([*sending_s.values(), *receiving_s.values(), *occupied_s.values()], default=0.0)

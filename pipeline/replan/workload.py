@@ -84,6 +84,7 @@ class Workload:
         overhead: the share of the measured passes' time that does not depend on the samples.
         input_bytes: of one sample.
         bandwidth: --bandwidth, or 0.
+        relay_host: as in `Problem`. The launcher adds it, so it is not in the JSON.
     """
 
     profile: Profile
@@ -104,9 +105,11 @@ class Workload:
     bandwidth: float = 0.0
     activation_compression: str | None = None
     min_replicas: int = 1
+    relay_host: str | None = None
 
     def to_json(self) -> str:
         values = {each.name: getattr(self, each.name) for each in fields(self)}
+        del values["relay_host"]
         parts = {"profile": profile_values(self.profile), "layout": self.layout._asdict()}
         return json.dumps(values | parts | {"strategy": asdict(self.strategy)})
 

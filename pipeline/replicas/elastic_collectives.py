@@ -26,6 +26,7 @@ from pipeline.cluster.channel import OUTAGE_S
 from pipeline.cluster.json_collectives import broadcast_value, from_envelope, to_envelope
 from pipeline.cluster.launcher_client import COORDINATOR_SILENT, successor_key
 from pipeline.cluster.progress import ProgressDeadline, naming_stalled_phases
+from pipeline.cluster.relay.client import is_relayed
 from pipeline.cluster.rendezvous import read_value
 from pipeline.cluster.world import World
 from pipeline.coordination.rpc.client import Client
@@ -114,6 +115,8 @@ def make_job_rules(
 
 def _why_no_nccl(world: World) -> str:
     """Return why this worker cannot use NCCL with its replicas, or ""."""
+    if is_relayed() and not world.identity.one_host:
+        return "--relay does not carry NCCL between hosts"
     if world.uses_nccl:
         return ""
     if world.device.type != "cuda":

@@ -11,7 +11,7 @@ from heturun.replan.snapshot_keeper import SnapshotKeeper
 from pipeline.cluster import channel
 from pipeline.cluster.pending_connections import PendingConnections
 from pipeline.cluster.snapshots.handlers import snapshot_handlers
-from pipeline.cluster.snapshots.store import FOLDER, SnapshotStore
+from pipeline.cluster.snapshots.store import FOLDER, Peers, SnapshotStore
 
 KEY = bytes(range(32))
 
@@ -24,8 +24,9 @@ class Host:
 
     def __post_init__(self):
         self.store, listener = SnapshotStore(self.directory / FOLDER), channel.listen(local_only=True)
-        self.handlers = snapshot_handlers(self.store.directory, KEY)
+        self.handlers = snapshot_handlers(self.store.directory, lambda request: Peers(request["peers"], KEY.hex()))
         self.address, self.pending = f"127.0.0.1:{listener.getsockname()[1]}", PendingConnections(listener)
+        self.id = self.address  # so these hosts need no roster
         threading.Thread(target=self._accept, daemon=True).start()
 
     def _accept(self):
@@ -51,9 +52,6 @@ class Hosts(dict):
 
     def alive(self):
         return [host for host in self.values() if host.name not in self.lost]
-
-    def address(self, name):
-        return self[name].address
 
     def ask(self, name, message, *, timeout_s):
         with closing(channel.connect(self[name].address, KEY, timeout_s=timeout_s)) as peer:

@@ -12,7 +12,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -28,12 +28,16 @@ from heturun.replan.host.keys import read_key, write_key
 from heturun.replan.host.state import StateDirectory
 from heturun.replan.host.stored_job import key_digest, read_record, record_beside
 from heturun.replan.members import Members
+from heturun.replan.relay.hub import OPEN
+from pipeline.cluster import channel as wire
+from pipeline.cluster.snapshots.handlers import FETCH
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.errors import UserError
 from pipeline.placement import Placement, rcpu
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, LIMIT_S, clean_environment
 from tests.helpers.local_hosts import free_port, wait_until, write_snapshot
+from tests.helpers.local_relay import address_of
 
 SCRIPT = """
 import json, os, pathlib, sys
@@ -58,11 +62,11 @@ class Site:
         self.root, self.stack, self.key_file, self.notes = root, stack, root / "job.key", list[str]()
         self.port = free_port()
 
-    def members(self, model: str = "llama", *, port: int | None = None, afresh: bool = False) -> Members:
+    def members(self, model: str = "llama", *, port: int | None = None, **switches: bool) -> Members:
         command = [sys.executable, "script.py", model, "--placement", "1x1"]
         _, self.plan = planned(["-w", "1", "--env", "HF_TOKEN=secret", *command])
         options: dict[str, Any] = {"identity": None, "timeout_s": LIMIT_S, "note": self.notes.append}
-        return Members(self.plan, listen=port or self.port, key_file=self.key_file, afresh=afresh, **options)
+        return Members(self.plan, listen=port or self.port, key_file=self.key_file, **switches, **options)
 
     def join(self, model: str = "llama", *, key_file: Path | None = None, **variables: str) -> subprocess.Popen[str]:
         options = [f"127.0.0.1:{self.port}", "--key-file", str(key_file or self.key_file)]
@@ -129,7 +133,7 @@ def test_a_host_joins_with_its_own_command_and_leaves_while_others_are_refused(s
         assert (theirs["RANK"], theirs["OWN"], theirs["argv"]) == ("1", "yes", ["other.py", "llama"])
         assert "HF_TOKEN" not in theirs and theirs["HETURUN_ATTEMPT"] == str(number)
         assert Attempt.from_json(theirs[VARIABLE]).schedule == "gpipe"
-        link = members.ask("localhost", {"type": "link", "address": joined.address}, timeout_s=LIMIT_S)
+        link = members.ask("localhost", {"type": "link", "peer": joined.id}, timeout_s=LIMIT_S)
         assert link["latency_s"] > 0 and link["bytes_per_s"] > 1e5
         key = bytes.fromhex(site.key_file.read_text())
         with pytest.raises(requests.Superseded):
@@ -254,3 +258,53 @@ def test_a_waiting_launcher_with_an_old_record_admits_the_host_of_a_later_launch
         assert not third.superseded
         assert third.alive()[1].saved_step == 152
         assert third.begin_attempt() > 50_000
+
+
+@pytest.mark.parametrize("relay", [False, True], ids=["direct", "relayed"])
+def test_a_host_dials_members_but_no_address_that_a_request_names(site: Site, relay: bool) -> None:
+    with site.members(relay=relay) as members, wire.listen(local_only=True) as decoy:
+
+        def ask(kind: str, peer: str, **fields: Any) -> dict[str, Any]:
+            request = {"type": kind, "peer": peer, "peers": [peer], "address": address_of(decoy), **fields}
+            return members.ask("localhost", request, timeout_s=LIMIT_S)
+
+        guest = site.join()
+        site.attempt(members)
+        assert any("joined the job" in line for line in guest.stderr)
+        joined = members.alive()[1]
+        part = {"snapshot": write_snapshot(Path(joined.directory), 7).parent.name, "part": 0}
+
+        assert "not a host of this job" in ask("reach", address_of(decoy))["problem"]
+        with pytest.raises(OSError, match="not a host of this job"):
+            ask("link", address_of(decoy))
+        with pytest.raises(OSError, match="no host has"):
+            ask(FETCH, address_of(decoy), **part)
+
+        assert ask("reach", joined.id) == {"problem": None}
+        members.release(joined.name)
+        assert "not a host of this job" in ask("reach", joined.id)["problem"]
+        decoy.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            decoy.accept()
+
+
+@thorough
+def test_a_relayed_host_waits_for_a_new_launcher_which_may_do_without_the_relay(site: Site) -> None:
+    with site.members(relay=True) as first:
+        assert f"public address and the port that is mapped to {site.port}" in site.notes[-1]
+        assert "--relay" in first.how_to_continue()[0]
+        guest = site.join()
+        site.attempt(first)
+        assert any("joined the job" in line for line in guest.stderr)
+        key = read_key(site.key_file, remedy="")
+        with closing(wire.connect(f"127.0.0.1:{site.port}", key, timeout_s=LIMIT_S)) as unadmitted:
+            request = {"type": OPEN, "token": "", "member": first.alive()[1].id, "service": 0, "attempt": first.attempt}
+            assert requests.request(unadmitted, request)["refused"]
+        first.paused = True
+    for relay in (True, False):
+        with site.members(relay=relay) as later:
+            assert len(later.alive()) == 2
+            number = site.attempt(later)
+            assert site.started("elsewhere")["HETURUN_ATTEMPT"] == str(number)
+            assert ("HETURUN_RELAY_GATEWAY" in site.started("elsewhere")) == relay
+            later.paused = True

@@ -6,6 +6,7 @@ the order in which they arrived.
 
 from __future__ import annotations
 
+import socket
 import sys
 import threading
 import time
@@ -174,6 +175,12 @@ class ControlServer:
         threading.Thread(target=self._accept, name="control-server", daemon=True).start()
         if self._lost_s > SILENT_S:
             threading.Thread(target=self._watch, name="host-monitor", daemon=True).start()
+
+    def serve_connection(self, sock: socket.socket) -> None:
+        """Serve a connection that has come through the relay's port, until it ends."""
+        nonces = wire.admit(sock, self._key)
+        if nonces is not None and not self._closed.is_set():
+            self._handle_connection(wire.accepted(sock, self._key, nonces, lost_s=self._lost_s))
 
     def broadcast_stop(self, what: str) -> None:
         """Send "stop" (SIGTERM, then SIGKILL) or "kill" to every agent, including those that connect later."""

@@ -204,8 +204,7 @@ class Job:
 
     def _spawn(self, launch: LaunchCommand, argv: Sequence[str], preexec: Callable[[], None] | None) -> Launched:
         if self.members is not None:
-            routes = self.launch_commands.routes
-            self.running.append(self.members.launch(launch, self.plan, routes, self.control.port, self.key))
+            self.running.append(self.members.launch(launch, self.plan, self.control, self.key))
             return self.running[-1]
         process = subprocess.Popen(
             argv,

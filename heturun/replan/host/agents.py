@@ -12,12 +12,16 @@ import os
 import subprocess
 import threading
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
-from heturun.agent.main import GRACE_S
+from heturun.agent.main import GRACE_S, LOOPBACK
 from heturun.launch.backends.launchers import TAIL_LINES, agent_command, environment
 from heturun.replan.host.assignment import Assignment, HostConfig
+from heturun.replan.host.network import HostNetwork
 from pipeline.cluster import channel as wire
+from pipeline.cluster.relay.protocol import CONTROL_SERVER
+from pipeline.core.extra_arguments import ATTEMPT, RELAY_GATEWAY
 
 EXIT_S = 2 * GRACE_S  # for an agent to end its processes by itself, once the launcher has gone
 
@@ -25,20 +29,30 @@ EXIT_S = 2 * GRACE_S  # for an agent to end its processes by itself, once the la
 class Agents:
     """The running agents of a host. `directory` is its state directory. Thread-safe."""
 
-    def __init__(self, config: HostConfig, directory: Path) -> None:
-        self._config, self._directory = config, directory
+    def __init__(self, config: HostConfig, directory: Path, network: HostNetwork) -> None:
+        self._config = config
+        self._directory = directory
+        self._network = network
         self._running: dict[subprocess.Popen[bytes], int] = {}  # with their attempts
         self._lock = threading.Lock()
 
     def run(self, assignment: Assignment, channel: wire.Channel) -> None:
         """Run an agent, send its status when it exits, and return when the launcher closes `channel`."""
-        start = assignment.start_message(self._config, self._directory)
-        address = wire.join_address(assignment.launcher, assignment.port)
+        env = environment(os.environ, assignment.key)
+        gateway = self._network.gateway
+        if gateway is None:
+            start = assignment.start_message(self._config, self._directory)
+            address = wire.join_address(self._network.launcher_ip, assignment.port)
+        else:
+            start = replace(assignment, address=LOOPBACK).start_message(self._config.on_loopback(), self._directory)
+            address = str(CONTROL_SERVER)
+            env[RELAY_GATEWAY] = gateway.name
+            env[ATTEMPT] = str(assignment.attempt)
         command = agent_command(address, assignment.ranks, assignment.incarnation, lost_s=assignment.lost_s)
         with self._lock:
             agent = subprocess.Popen(  # it ties itself to this thread
                 [*command, "--start-on-stdin"],
-                env=environment(os.environ, assignment.key),
+                env=env,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,

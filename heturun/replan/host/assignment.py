@@ -11,7 +11,7 @@ import ipaddress
 import math
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ from heturun.launch.cluster_config import Cluster, Node
 from heturun.launch.process_plan import ProcessPlan, plan_job
 from pipeline.cluster.channel import ControlMessage
 from pipeline.cluster.launcher_client import JOURNAL_VARIABLE
+from pipeline.cluster.tunnel import TUNNEL_VARIABLE
 from pipeline.core.attempt import VARIABLE as LAYOUT_VARIABLE
 from pipeline.core.attempt import Attempt
 from pipeline.core.config.output import GRACE_VARIABLE
@@ -52,6 +53,11 @@ class HostConfig:
     address: str | None = None
     interface: str | None = None
     tunnel: str | None = None
+
+    def on_loopback(self) -> HostConfig:
+        """Return the config under --relay, where no process listens on another interface."""
+        env = {**self.env, TUNNEL_VARIABLE: None, "GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
+        return replace(self, env=env, address=None, interface=None, tunnel=None)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,7 +125,7 @@ class Assignment:
 
     Attributes:
         host, address: the name and the IP address of its host in this attempt.
-        launcher, port, key: where the agent finds the attempt's control server, and its key in hexadecimal.
+        port, key: of the attempt's control server on the launcher's host; the key is in hexadecimal.
     """
 
     attempt: int
@@ -128,7 +134,6 @@ class Assignment:
     incarnation: int
     host: str
     address: str
-    launcher: str
     port: int
     key: str
     lost_s: int
@@ -145,7 +150,6 @@ class Assignment:
             host=name(values["host"]),
             key=name(values["key"], "[0-9a-f]{64}"),
             address=ip_address(values["address"]),
-            launcher=ip_address(values["launcher"]),
             **{each: number(values[each]) for each in ("attempt", "incarnation", "port", "lost_s")},
         )
 

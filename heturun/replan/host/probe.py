@@ -27,20 +27,25 @@ PROBE_S = 1800.0  # the command may have to download its model and data
 _HOST = "newcomer-itself"
 
 
-def probe(config: HostConfig, reference: Mapping[str, Any], state_directory: Path | None = None) -> list[list[float]]:
+def probe(
+    config: HostConfig, reference: Mapping[str, Any], state_directory: Path | None = None, *, relay: bool = False
+) -> list[list[float]]:
     """Return the speed and the bytes of memory of each worker that the host offers.
 
     Args:
         reference: "identity", as rank 0 has published it, and "shape", the `JobShape` of that attempt.
         state_directory: that of a joining host.
+        relay: the job has --relay.
 
     Raises:
         UserError: the command fails, or has another version, model, data set or option than the job.
     """
+    if relay:
+        config = config.on_loopback()
     plan = _with_own_device(JobShape.from_values(reference["shape"]), config).plan(config, _HOST)
     with tempfile.TemporaryDirectory(prefix="heturun.probe.") as directory:
         path, log = Path(directory, "probe.json"), Path(directory, "output")
-        asked = {"identity": reference["identity"], "workers": config.workers, "gpus": config.gpus}
+        asked = {"identity": reference["identity"], "workers": config.workers, "gpus": config.gpus, "relay": relay}
         asked["directory"] = None if state_directory is None else str(state_directory)
         path.write_text(json.dumps(asked))
         own = {"MASTER_ADDR": LOOPBACK, "LOCAL_WORLD_SIZE": str(max(1, config.workers)), PROBE: str(path)}

@@ -1,7 +1,9 @@
 """The resident service of a host: it dials the launcher, runs an agent for each attempt, and answers requests.
 
     service ── hello ─────────────────────────► launcher       it lasts, and tells each that the other lives
+            ◄─ listen: with or without relay ──
             ◄─ probe, if it is new; refused ───
+            ◄─ roster; the relay's token ──────                see `network.py`
             ◄─ job: attempt and member list ───                stored on the host's disk
             ── leaving, after SIGTERM ────────►
             ── warning, about its disk ───────►
@@ -10,7 +12,8 @@
     the launcher and other hosts ── requests ──► its own port, with the same key
 
 When the launcher goes without an "end", the service dials the stored members in turn, since a new launcher may start on
-any of them. It obeys only the highest attempt number that it has seen.
+any of them; under --relay it knows only the launcher's address.
+It obeys only the highest attempt number that it has seen.
 """
 
 from __future__ import annotations
@@ -26,7 +29,6 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from math import inf
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -37,12 +39,13 @@ from heturun.replan.host import requests
 from heturun.replan.host.agents import EXIT_S, Agents
 from heturun.replan.host.assignment import Assignment, HostConfig, number
 from heturun.replan.host.link_speed import FILLER, measure_link, send_filler
+from heturun.replan.host.network import NETWORK_MESSAGES, HostNetwork, machine_id
 from heturun.replan.host.probe import probe
 from heturun.replan.host.state import SNAPSHOTS, StateDirectory, newest_snapshot, saved_states
 from heturun.replan.host.stored_job import StoredJob, job_to_continue
 from pipeline.cluster import channel as wire
 from pipeline.cluster.exit_handler import USER_STATUS
-from pipeline.cluster.pending_connections import PendingConnections
+from pipeline.cluster.relay.protocol import is_service_name
 from pipeline.cluster.snapshots.handlers import snapshot_handlers
 from pipeline.cluster.version_check import version_info
 from pipeline.errors import UserError
@@ -99,9 +102,10 @@ class HostService:
         root = None if options.root is None else Path(options.root)
         self._state = StateDirectory(key, root, run=options.run, warn=self._warn)
         self.directory = self._state.path
-        self._agents = Agents(config, self.directory)
-        self._listener = wire.listen(local_only=options.local_only)
-        self._id, self._version = secrets.token_hex(8), version_info()
+        self._id = secrets.token_hex(8)
+        self._version = version_info()
+        self._network = HostNetwork(self._id, key, self._serve_requests, local_only=options.local_only)
+        self._agents = Agents(config, self.directory, self._network)
         self._events: SimpleQueue[Exit | int] = SimpleQueue()  # a number is a signal's
         self._lock = threading.RLock()
         self._channel: wire.Channel | None = None
@@ -116,17 +120,13 @@ class HostService:
             FILLER: send_filler,
             "run": self._run_agent,
             "redial": self._redial,
-            **snapshot_handlers(self.directory / SNAPSHOTS, key),
+            **snapshot_handlers(self.directory / SNAPSHOTS, self._network.peers),
         }
 
     @property
     def attempt(self) -> int:
         """The highest attempt number that this host has seen."""
         return 0 if self._state.job is None else self._state.job.attempt
-
-    def connect(self, address: str) -> wire.Channel:
-        """Connect to another host's service, for `requests.request`; raises `OSError`."""
-        return wire.connect(address, self._key, timeout_s=requests.CONNECT_S, lost_s=requests.SILENT_S)
 
     def handle_signals(self) -> None:
         """Leave after a snapshot on SIGTERM and SIGHUP, and at once on SIGINT. Call it on the main thread."""
@@ -139,13 +139,12 @@ class HostService:
 
     def run(self) -> Exit:
         """Serve until the job ends, or this host leaves it or is refused."""
-        pending = PendingConnections(self._listener)
-        threading.Thread(target=self._accept, args=(pending,), daemon=True).start()
         threading.Thread(target=self._dial, daemon=True).start()
         end = self._wait()
-        pending.close()
+        self._network.close()
         with self._lock:
-            self._closed, channel = True, self._channel
+            self._closed = True
+            channel = self._channel
         self._agents.end(before=inf, within_s=EXIT_S if end.status == 0 else 0.0)
         self._state.close(finished=end.finished)
         if channel is not None:
@@ -210,7 +209,7 @@ class HostService:
         is_first_try = True
         while True:
             try:
-                return self.connect(address)
+                return wire.connect(address, self._key, timeout_s=requests.CONNECT_S, lost_s=requests.SILENT_S)
             except PermissionError as error:
                 raise UserError(f"{error}; copy the launcher's --key-file to this host") from None
             except OSError as error:
@@ -226,16 +225,23 @@ class HostService:
 
     def _next_connection(self) -> wire.Channel | None:
         """Dial a launcher that has called, else the members in turn; return None if none answers in time."""
-        started, turn = time.monotonic(), 0
+        deadline = time.monotonic() + self._options.wait_s
+        job = self._state.job
+        assert job is not None
+        member_ips = [wire.split_address(member)[0] for member in job.members if not is_service_name(member)]
+        addresses = list(
+            dict.fromkeys([self._options.launcher, *(wire.join_address(ip, job.port) for ip in member_ips)])
+        )
         if self._called is None and not self._closed:
-            self._note(f"lost the launcher; waiting {self._options.wait_s:g} s for a new one on any member")
-        while not self._closed and time.monotonic() < started + self._options.wait_s:
-            job = self._state.job
-            assert job is not None
-            members = [wire.join_address(wire.split_address(each)[0], job.port) for each in job.members]
-            addresses = list(dict.fromkeys([self._options.launcher, *members]))
+            where = "on any member"
+            if self._network.is_relayed:
+                where = f"at {self._options.launcher}"
+            self._note(f"lost the launcher; waiting {self._options.wait_s:g} s for a new one {where}")
+        turn = 0
+        while not self._closed and time.monotonic() < deadline:
             with self._lock:
-                address, self._called = self._called or addresses[turn % len(addresses)], None
+                address = self._called or addresses[turn % len(addresses)]
+                self._called = None
             with suppress(OSError):  # no launcher is there yet
                 return wire.connect(address, self._key, timeout_s=DIAL_S, lost_s=requests.SILENT_S)
             turn += 1
@@ -250,7 +256,9 @@ class HostService:
             while (message := channel.receive()) is not None:
                 if message["type"] == "refused":
                     return Exit(USER_STATUS, f"the launcher refused this host: {message['reason']}")
-                if message["type"] == "probe":
+                if message["type"] in NETWORK_MESSAGES:
+                    self._network.obey(message, channel)
+                elif message["type"] == "probe":
                     channel.send(self._probe(message))
                 elif message["type"] == "end" and (not self._admitted or message["attempt"] >= self.attempt):
                     return Exit(number(message["status"], 255), str(message["text"]), message["finished"] is True)
@@ -259,11 +267,15 @@ class HostService:
                     time.sleep(REDIAL_S)
                     break
                 elif not self._obeying:
-                    self._admitted, self._obeying, self._called = True, True, None
+                    self._admitted = True
+                    self._obeying = True
+                    self._called = None
                     self._note(f"joined the job of {channel.peer_address} as {message['name']}")
                 while self._obeying and not self._warnings.empty():
                     channel.send({"type": "warning", "text": self._warnings.get()})
-        self._channel, self._obeying = None, False
+        self._channel = None
+        self._obeying = False
+        self._network.forget_launcher()
         channel.close()
         return None
 
@@ -294,7 +306,7 @@ class HostService:
             "name": config.name,
             "starter": self._options.starter,
             "address": address,
-            "port": self._listener.getsockname()[1],
+            "machine": machine_id(),
             "workers": config.workers,
             "gpus": config.gpus,
             "tunnel": config.tunnel,
@@ -308,7 +320,7 @@ class HostService:
     def _probe(self, message: wire.ControlMessage) -> wire.ControlMessage:
         self._note("comparing this host's model, data and options with the job's")
         try:
-            self._devices = probe(self._config, message["reference"], self.directory)
+            self._devices = probe(self._config, message["reference"], self.directory, relay=self._network.is_relayed)
         except UserError as error:
             return {"type": "probed", "problem": str(error)}
         except OSError as error:
@@ -323,32 +335,34 @@ class HostService:
                 return False
             if job != stored:
                 self._state.store(job)
+            self._network.begin_attempt(job.attempt)
         self._agents.end(before=job.attempt)
         return True
 
     # --- requests
 
-    def _accept(self, pending: PendingConnections) -> None:
-        serve = partial(requests.serve, handlers=self.handlers, check=self._check_attempt)
-        pending.serve(self._key, serve, lost_s=wire.OUTAGE_S)
+    def _serve_requests(self, channel: wire.Channel) -> None:
+        requests.serve(channel, self.handlers, self._check_attempt)
 
     def _check_attempt(self, message: wire.ControlMessage) -> None:
         if "attempt" in message and number(message["attempt"]) < self.attempt:
             raise requests.Superseded(f"attempt {message['attempt']} is over: this host has seen {self.attempt}")
 
     def _reach(self, message: wire.ControlMessage, _: wire.Channel) -> wire.ControlMessage:
-        """Say whether this host reaches the service with a given id at a given address."""
+        """Say whether this host reaches the service of a member or candidate."""
         try:
-            with closing(self.connect(str(message["address"]))) as channel:
+            with closing(self._network.connect(message)) as channel:
                 channel.set_timeout(requests.CONNECT_S)
-                found = requests.request(channel, {"type": "ping"})["id"]
+                reached_id = requests.request(channel, {"type": "ping"})["id"]
         except OSError as error:
             return {"problem": error.strerror or str(error)}
-        return {"problem": None if found == message["id"] else "another host has that address"}
+        if reached_id != message["peer"]:
+            return {"problem": "another host has that address"}
+        return {"problem": None}
 
     def _link(self, message: wire.ControlMessage, _: wire.Channel) -> wire.ControlMessage:
-        """Measure the link from the service at a given address."""
-        with closing(self.connect(str(message["address"]))) as channel:
+        """Measure the link from the service of a member."""
+        with closing(self._network.connect(message)) as channel:
             channel.set_timeout(requests.SILENT_S)
             latency_s, bytes_per_s = measure_link(channel)
         return {"latency_s": latency_s, "bytes_per_s": bytes_per_s}
@@ -362,6 +376,8 @@ class HostService:
 
     def _redial(self, message: wire.ControlMessage, channel: wire.Channel) -> wire.ControlMessage:
         """Turn to the launcher that makes this request, if its attempt number is higher than the present one's."""
+        if self._network.is_relayed:  # the request seems to come from this host itself
+            raise OSError("under --relay a host dials only the address that it was given")
         with self._lock:
             if number(message["attempt"]) > self.attempt:
                 self._called = wire.join_address(channel.peer_address, number(message["port"], 65535))

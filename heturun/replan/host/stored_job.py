@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from pipeline.cluster.channel import split_address
+from pipeline.cluster.relay.protocol import is_service_name
 from pipeline.core.io.atomic_write import atomic_replace, write_bytes
 from pipeline.core.io.safe_parse import parse_json
 
@@ -25,7 +26,7 @@ class StoredJob:
         saved: whether it has taken a snapshot, which a new launcher must wait for.
         attempt: the highest attempt number.
         port: the launcher's.
-        members: the address of each member's service.
+        members: the address of each member's service; under --relay, its name.
         description: the relaunch loop's JSON values.
         reference: the model, data and options that a newcomer must have; see `heturun.replan.host.probe`.
         version: that of the launcher under which `reference` was published.
@@ -40,6 +41,10 @@ class StoredJob:
     description: Mapping[str, Any] | None = None
     reference: Mapping[str, Any] | None = None
     version: str = ""
+
+    @property
+    def is_relayed(self) -> bool:
+        return any(map(is_service_name, self.members))
 
     def to_values(self) -> dict[str, Any]:
         return asdict(self)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from pathlib import Path
 
-from pipeline.cluster.channel import Channel, ControlMessage, split_address
+from pipeline.cluster.channel import Channel, ControlMessage
 from pipeline.cluster.snapshots.plan import SnapshotId
 from pipeline.cluster.snapshots.store import FINISHED, READ, READ_FROZEN, WAS_SAFE, Peers, SnapshotOrders, SnapshotStore
 
@@ -24,9 +24,13 @@ BUSY_S = 2.0  # after this long the answer is {"busy": true}, and the launcher r
 Handler = Callable[[ControlMessage, Channel], ControlMessage]
 
 
-def snapshot_handlers(directory: Path, key: bytes) -> dict[str, Handler]:
-    """Return the handlers by type of request. They raise `OSError`, and `ValueError` or `KeyError` for a bad one."""
-    host = _Host(SnapshotStore(directory), key)
+def snapshot_handlers(directory: Path, peers_of: Callable[[ControlMessage], Peers]) -> dict[str, Handler]:
+    """Return the handlers by type of request. They raise `OSError`, and `ValueError` or `KeyError` for a bad one.
+
+    Args:
+        peers_of: returns where the hosts are that a request names as its "peers".
+    """
+    host = _Host(SnapshotStore(directory), peers_of)
     return {
         INVENTORY: host.inventory,
         BEGIN: host.begin,
@@ -40,8 +44,9 @@ def snapshot_handlers(directory: Path, key: bytes) -> dict[str, Handler]:
 
 
 class _Host:
-    def __init__(self, store: SnapshotStore, key: bytes) -> None:
-        self._store, self._key = store, key
+    def __init__(self, store: SnapshotStore, peers_of: Callable[[ControlMessage], Peers]) -> None:
+        self._store = store
+        self._peers_of = peers_of
         self._running: dict[tuple[object, ...], Future[None]] = {}
         self._migration_failure = ""
 
@@ -81,11 +86,13 @@ class _Host:
 
     def begin(self, message: ControlMessage, _: Channel) -> ControlMessage:
         resumes = None if message["snapshot"] is None else SnapshotId.parse(message["snapshot"])
-        self._store.begin(SnapshotOrders(int(message["begins"]), resumes, self._peers(message)))
+        self._store.begin(SnapshotOrders(int(message["begins"]), resumes, self._peers_of(message)))
         return {}
 
     def fetch(self, message: ControlMessage, _: Channel) -> ControlMessage:
-        snapshot, part, peers = SnapshotId.parse(message["snapshot"]), int(message["part"]), self._peers(message)
+        snapshot = SnapshotId.parse(message["snapshot"])
+        part = int(message["part"])
+        peers = self._peers_of(message)
         if not 0 <= part < snapshot.parts:
             raise ValueError(f"{snapshot} has no part {part}")
         return self._in_background((FETCH, snapshot, part), lambda: self._store.fetch_part(snapshot, part, peers))
@@ -109,12 +116,6 @@ class _Host:
     def read_frozen(self, message: ControlMessage, peer: Channel) -> ControlMessage:
         self._store.send_frozen(str(message["file"]), peer)
         return {}
-
-    def _peers(self, message: ControlMessage) -> Peers:
-        addresses = [str(each) for each in message["peers"]]
-        for address in addresses:
-            split_address(address)
-        return Peers(addresses, self._key.hex())
 
     def _in_background(self, name: tuple[object, ...], act: Callable[[], None]) -> ControlMessage:
         """Start `act` unless it is under way, and wait a moment; so no request takes long, whatever a part's size."""

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from pipeline.cluster import channel
+from pipeline.cluster.relay.client import GatewayClient, connect_channel
 from pipeline.cluster.snapshots import frozen
 from pipeline.cluster.snapshots.plan import TRANSIENT, SnapshotId
 from pipeline.cluster.snapshots.records import (
@@ -50,10 +51,18 @@ class NotHeld(ConnectionError):
 
 
 class Peers(NamedTuple):
-    """The addresses of host services, and their key in hexadecimal."""
+    """The addresses of host services, their key in hexadecimal, and under --relay the gateway that leads to them."""
 
     addresses: Sequence[str] = ()
     key: str = ""
+    gateway: str = ""
+
+    def connect(self, address: str, *, lost_s: int = channel.LOST_S) -> channel.Channel:
+        """Connect to one of the services; raises `OSError`."""
+        gateway = None
+        if self.gateway:
+            gateway = GatewayClient(self.gateway)
+        return connect_channel(address, bytes.fromhex(self.key), gateway, timeout_s=CONNECT_S, lost_s=lost_s)
 
 
 class SnapshotOrders(NamedTuple):
@@ -320,7 +329,7 @@ def _fetch_file(
     errors = {}
     for address in peers.addresses:
         try:
-            chunks: Iterable[bytes] = _download(address, peers.key, request, expected)
+            chunks: Iterable[bytes] = _download(address, peers, request, expected)
             if check is not None:
                 text = b"".join(chunks)
                 check(text)
@@ -336,14 +345,14 @@ def _fetch_file(
 
 
 def _download(
-    address: str, key: str, request: channel.ControlMessage, expected: FileChecksum | None
+    address: str, peers: Peers, request: channel.ControlMessage, expected: FileChecksum | None
 ) -> Iterator[bytes]:
     """Yield the bytes of a peer's file; raises `ConnectionError`, at the latest after the last, unless it is intact."""
     max_bytes = MAX_RECORD_BYTES if expected is None else expected.size
     received = 0
     crc = 0
     try:
-        with closing(channel.connect(address, bytes.fromhex(key), timeout_s=CONNECT_S)) as peer:
+        with closing(peers.connect(address)) as peer:
             peer.set_timeout(SILENT_S)
             peer.send(request)
             if (reply := peer.receive()) is None:

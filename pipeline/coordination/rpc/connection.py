@@ -14,6 +14,7 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from pipeline.cluster.channel import split_address
+from pipeline.cluster.relay import client as relay
 
 PROBE_S = 0.5
 MAX_FAILED_HANDSHAKES = 20  # connections closed before their handshake; about 2 s
@@ -28,8 +29,12 @@ class Connection:
     def __init__(
         self, context: zmq.Context[zmq.Socket[bytes]], address: str, identity: bytes, server_key: bytes, keys: Any
     ) -> None:
-        self._context, self._address, self._identity = context, address, identity
-        self._server_key, self._keys = server_key, keys
+        self._context = context
+        self._stand_in = relay.stand_in(address)
+        self._address = self._stand_in.address
+        self._identity = identity
+        self._server_key = server_key
+        self._keys = keys
         self.key_rejected = False  # the other end does not share our key
         self._events = 0
         self._ever_connected = False  # a handshake has succeeded before
@@ -53,10 +58,14 @@ class Connection:
 
     def renew(self) -> None:
         """Drop the connection and open a new one."""
-        self.close()
+        self._disconnect()
         self._connect()
 
     def close(self) -> None:
+        self._disconnect()
+        self._stand_in.close()
+
+    def _disconnect(self) -> None:
         self._socket.disable_monitor()
         self._monitor.close(linger=0)
         self._socket.close(linger=0)

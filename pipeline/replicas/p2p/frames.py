@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from pipeline.cluster.channel import client_handshake, split_address
+from pipeline.cluster.relay.client import local_gateway
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.replicas.p2p.wire import Hello, Wire, client_wire
 from pipeline.transport.protocol import DTYPES
@@ -131,6 +132,23 @@ def connect_to(
     Raises:
         OSError: the connection was refused, the peer lacks the key, or the timeout passed.
     """
+    gateway = local_gateway()
+    if gateway is None:
+        sock = _dial(address, timeout_s, keep)
+    else:
+        sock = gateway.connect(address, keep=keep)
+    try:
+        keep(sock)
+        sock.settimeout(timeout_s)
+        nonces = client_handshake(sock, key, address)
+        set_deadline(sock, timeout_s)
+        return client_wire(sock, key, nonces, hello)
+    except OSError:
+        sock.close()
+        raise
+
+
+def _dial(address: str, timeout_s: float, keep: Callable[[socket.socket], object]) -> socket.socket:
     host, port = split_address(address)
     family, kind, protocol, _, where = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     sock = socket.socket(family, kind, protocol)
@@ -139,9 +157,7 @@ def connect_to(
         tune(sock, str(where[0]))
         sock.settimeout(timeout_s)
         sock.connect(where)
-        nonces = client_handshake(sock, key, address)
-        set_deadline(sock, timeout_s)
-        return client_wire(sock, key, nonces, hello)
+        return sock
     except OSError:
         sock.close()
         raise

@@ -18,6 +18,7 @@ from typing_extensions import override
 
 from pipeline.cluster.channel import join_address
 from pipeline.cluster.pending_connections import PendingConnections
+from pipeline.cluster.relay import client as relay
 from pipeline.core.device_thread import DeviceThread
 from pipeline.core.peers import Peer, peer_name
 from pipeline.errors import GroupBroken, PeerLost
@@ -77,7 +78,8 @@ class TcpCommunicator(Communicator):
         self._callers: dict[socket.socket, IncomingConnection] = {}
         self._closed = False
         listener = frames.listen(address)
-        self.address = join_address(address, listener.getsockname()[1])
+        self._exposed = relay.expose(join_address(address, listener.getsockname()[1]))
+        self.address = self._exposed.address
         self._pending = PendingConnections(listener)
         self._threads = [DeviceThread(target=self._accept, name="p2p-listener")]
         self._threads[0].start()
@@ -344,6 +346,7 @@ class TcpCommunicator(Communicator):
             while self._senders:
                 self._senders.popitem()[1].close()
         self._mailbox.close()
+        self._exposed.close()
         self._pending.close()
         end_all(links, callers)
         for thread in threads:

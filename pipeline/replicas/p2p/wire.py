@@ -142,7 +142,10 @@ def server_wire(sock: socket.socket, key: bytes, nonces: bytes) -> tuple[Wire, H
 
 def leaves_host(sock: socket.socket) -> bool:
     """Whether the other end of a connection is on another host."""
-    own, peer = plain_address(sock.getsockname()[0]), plain_address(sock.getpeername()[0])
+    if sock.family == socket.AF_UNIX:  # the relay's gateway, which encrypts whatever it forwards
+        return False
+    own = plain_address(sock.getsockname()[0])
+    peer = plain_address(sock.getpeername()[0])
     return peer != own and not ipaddress.ip_address(peer).is_loopback
 
 

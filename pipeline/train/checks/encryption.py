@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from pipeline.cluster.authenticated_store import job_key
+from pipeline.cluster.relay.client import is_relayed
 from pipeline.cluster.tunnel import TUNNEL_VARIABLE, check_tunnels
 from pipeline.errors import UserError
 from pipeline.replicas.collectives import Collectives
@@ -23,6 +24,8 @@ def check_encryption(settings: Settings, collectives: Collectives) -> None:
             "HETURUN_KEY, e.g. from `openssl rand -hex 32`, or start it with heturun"
         )
     collectives.connect()
+    if is_relayed():  # it encrypts all that leaves a host
+        return
     traffic = f"the activations of pipeline {world.pipeline}" if collectives.is_elastic else "gradients or activations"
     check_tunnels(traffic, [peer.host for peer in world.peers], [peer.tunnel for peer in world.peers])
     if collectives.is_elastic and (settings.replica_transport == "nccl" or not settings.encrypts):

@@ -26,7 +26,7 @@ SHAPE = JobShape(
     seconds={"HETURUN_GRACE": 9.0},
     switches=["HETURUN_REQUIRE_ENCRYPTION"],
 )
-ADDRESSES: dict[str, Any] = {"address": "127.0.0.2", "launcher": "::1", "port": 1, "key": KEY.hex(), "lost_s": 5}
+ADDRESSES: dict[str, Any] = {"address": "127.0.0.2", "port": 1, "key": KEY.hex(), "lost_s": 5}
 ASSIGNMENT = Assignment(attempt=3, shape=SHAPE, ranks=[1], incarnation=0, host="w1", **ADDRESSES)
 
 
@@ -67,7 +67,7 @@ def test_a_host_runs_its_own_command_whatever_else_the_message_holds() -> None:
         ({}, {"ranks": [0]}),
         ({}, {"ranks": []}),
         ({}, {"attempt": "../3"}),
-        ({}, {"launcher": "--folder"}),
+        ({}, {"address": "--folder"}),
     ],
 )
 def test_a_host_refuses_paths_plugins_variables_and_ranks_that_it_has_not_offered(shape: Any, changes: Any) -> None:
@@ -86,6 +86,8 @@ def test_a_host_refuses_paths_plugins_variables_and_ranks_that_it_has_not_offere
         ("join localhost --key-file k -- python3", "expected HOST:PORT"),
         ("join localhost:7000 --key-file k", "nothing to run"),
         ("join localhost:7000 --key-file k python3 train.py", "put the command after --"),
+        ("-w 1 --replan --relay python3", "--relay needs the port"),
+        ("join localhost:7000 --key-file k --relay -- python3", "give it to the launcher"),
         ("join localhost:7000 --key-file k --require-encryption -- python3", "give it to the launcher"),
         ("join localhost:7000 --key-file k -w 0 -- python3", "at least one worker"),
         ("join localhost:7000 --key-file k -- python3", "--key-file k: cannot be read"),

@@ -1,0 +1,7 @@
+"""--relay: all connections between hosts pass through the launcher's one port, which is all that a host dials.
+
+    worker ── Unix socket ──► gateway ══ open ══► hub ── call, with a ticket ──► gateway ── loopback ──► worker
+                              host A           launcher ◄══ answer ════════════  host B
+
+Each stream has an encrypted channel (══) of its own on either side of the hub, so TCP does the flow control.
+"""

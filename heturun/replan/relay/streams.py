@@ -1,0 +1,115 @@
+"""Copy bytes between the two connections of a relayed stream, and keep count of a member's streams."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from contextlib import suppress
+from math import inf
+from typing import Protocol
+
+from pipeline.cluster.pending_connections import hang_up
+from pipeline.cluster.relay.protocol import HOST_SERVICE
+
+FRAME_BYTES = 64 << 10  # all that a process holds of one direction of a stream
+MAX_STREAMS = 2048  # of one member; Gloo needs one for each pair of ranks in each group
+
+
+class StreamEnd(Protocol):
+    """A `Channel`, or a `LocalEnd`."""
+
+    def receive_bytes(self, max_bytes: int) -> bytes | None: ...
+    def send_bytes(self, data: bytes) -> None: ...
+    def finish(self) -> None: ...
+
+
+class LocalEnd:
+    """The unencrypted connection between a gateway and a process of its host."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
+        sock.settimeout(None)
+        if sock.family != socket.AF_UNIX:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    def receive_bytes(self, max_bytes: int) -> bytes | None:
+        try:
+            return self._sock.recv(max_bytes)
+        except OSError:
+            return None
+
+    def send_bytes(self, data: bytes) -> None:
+        self._sock.sendall(data)
+
+    def finish(self) -> None:
+        with suppress(OSError):  # the process has closed first
+            self._sock.shutdown(socket.SHUT_WR)
+
+
+def splice(one: StreamEnd, other: StreamEnd) -> None:
+    """Copy in both directions until both ends have closed.
+
+    When one end closes, all that it has sent is still delivered, and it receives nothing more.
+    """
+    backwards = threading.Thread(target=_copy, args=(other, one), name="relay", daemon=True)
+    backwards.start()
+    _copy(one, other)
+    backwards.join()
+
+
+def _copy(source: StreamEnd, target: StreamEnd) -> None:
+    while data := source.receive_bytes(FRAME_BYTES):
+        # Read on if the target has gone: to close the source with unread data would discard what is on its way there.
+        with suppress(OSError):
+            target.send_bytes(data)
+    target.finish()
+    source.finish()
+
+
+def last_attempt_of(service: int, attempt: int) -> float:
+    """Return the last attempt in which a stream may live. Hosts go on copying snapshots during a relaunch."""
+    if service == HOST_SERVICE:
+        return inf
+    return attempt
+
+
+class OpenStreams:
+    """The streams of one member. Whoever adds one still closes its sockets. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._last_attempts: dict[tuple[socket.socket, ...], float] = {}
+        self._attempt = 0
+        self._closed = False
+
+    def add(self, *sockets: socket.socket, last_attempt: float = inf) -> None:
+        """Count the sockets of a stream until they are closed; raises `ConnectionError` if it may not be opened."""
+        with self._lock:
+            for stream in list(self._last_attempts):
+                if all(sock.fileno() < 0 for sock in stream):
+                    del self._last_attempts[stream]
+            if self._closed:
+                raise ConnectionRefusedError("the host has left the job")
+            if last_attempt < self._attempt:
+                raise ConnectionRefusedError(f"attempt {last_attempt} is over")
+            if len(self._last_attempts) >= MAX_STREAMS:
+                raise ConnectionError(f"a host has {MAX_STREAMS} relayed connections already; give it fewer workers")
+            self._last_attempts[sockets] = last_attempt
+
+    def begin_attempt(self, attempt: int) -> None:
+        """Break the streams of earlier attempts."""
+        with self._lock:
+            self._attempt = attempt
+            self._break_ended()
+
+    def close(self) -> None:
+        """Break all streams, and accept no more."""
+        with self._lock:
+            self._closed = True
+            self._break_ended()
+
+    def _break_ended(self) -> None:
+        for stream, last_attempt in self._last_attempts.items():
+            if self._closed or last_attempt < self._attempt:
+                for sock in stream:
+                    hang_up(sock)
