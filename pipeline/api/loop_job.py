@@ -171,6 +171,13 @@ class LoopJob:
 
     def start(self, prepared: UserData, *, loss: Loss | None, evaluation: Evaluation) -> None:
         """Cut the model on the example of `prepared`, connect the ranks, and load the state to start from."""
+        check_may_run_again(self.settings, self.world)
+        while _abandoned:
+            earlier = _abandoned.pop()
+            if earlier is not self.world and earlier.is_connected:
+                earlier.close()
+        _abandoned.append(self.world)  # unless it starts
+
         decisions = self.given
         if self.resume is not None:
             microbatches = kept_microbatches(decisions, self.resume.settings, workers=max(self.world.placement.depths))
@@ -191,6 +198,7 @@ class LoopJob:
         )
         self._stored = None
         self._load_state()
+        _abandoned.clear()
         if self.world.size > 1 or self.settings.trace:
             atexit.register(self._close_at_exit)
 

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from functools import partial, wraps
 from typing import Any
 
+from pipeline.api.mapped_loading import install_hooks
 from pipeline.cluster.accelerate_state import prepare_trainer_program
 from pipeline.core import patches
 from pipeline.core.import_hooks import when_imported
@@ -34,6 +35,7 @@ def adapting_trainers(name: str, arguments: Sequence[str]) -> Iterator[None]:
     mark_trainer_program()
     prepare_trainer_program()
     when_imported("transformers.trainer", _adapt_every_trainer)
+    install_hooks()
     _refuse_other_training(name)
     try:
         yield

@@ -138,7 +138,8 @@ class TrainerBase(transformers.Trainer):
     @override
     def _move_model_to_device(self, model: nn.Module, device: torch.device) -> None:
         """Leave the Trainer's own model to its stages. A subclass may give another, such as a teacher."""
-        if model is not vars(self).get("model", model):  # the constructor calls this before it sets `model`
+        own_model = vars(self).get("model")  # the constructor may not have set it yet
+        if own_model is not None and model is not own_model:
             super()._move_model_to_device(model, device)
 
     @override

@@ -163,4 +163,6 @@ def adapt_kbit_preparation(utilities: ModuleType) -> None:
         with patches.MAPPED_ADAPTERS.applied(model, parameters=parameters):
             return prepare(model, *more, **named)
 
-    patches.MAPPED_ADAPTERS.set(utilities, prepare_model_for_kbit_training=prepare_and_map)
+    for module in (utilities, sys.modules["peft.utils"], sys.modules["peft"]):
+        if hasattr(module, prepare.__name__):  # a package that is still being imported takes the new one
+            patches.MAPPED_ADAPTERS.set(module, prepare_model_for_kbit_training=prepare_and_map)

@@ -20,6 +20,7 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 from torch.utils.weak import WeakIdKeyDictionary
+from typing_extensions import override
 
 from pipeline.core import patches
 from pipeline.core.log import get_logger
@@ -112,6 +113,7 @@ class _PendingMove:
         """Follow the model into its copy; a copy of one layer must not copy the model."""
         return _PendingMove(memo.get(id(self.model), self.model), self.device)
 
+    @override
     def __reduce__(self) -> tuple[Any, ...]:
         return _PendingMove, (None, self.device)
 
