@@ -1,4 +1,4 @@
-"""Run several training configurations one after another and compare their throughput and loss."""
+"""Run several training configurations one after another and compare their speed and quality."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from heturun.compare.results import Comparison, Trial
     from heturun.compare.variants import Variant
 
+STEPS = 100
 USAGE = "heturun compare (-c FILE.yml | -w N) --run NAME[:OPTION[=VALUE],...] ... [options] -- COMMAND..."
 EPILOG = """Options of `heturun run` may also be given before --.
 
@@ -30,6 +31,9 @@ examples:
 
   heturun compare -w 8 --max-restarts 99 --run all --hetero all:scale=600 --steps 1500 \\
       -- python3 train_resnet.py --placement 2x4 --emulate 5,10 --batch-size 8
+
+  heturun compare -w 3 --run allreduce --run preduce --target acc=95% --rounds 3 \\
+      -- python3 train_resnet.py --placement 1x3 --dataset digits --model resnet8 --image-size 8 --epochs 8
 
 The second example runs every synchroniser without stragglers and under every preset in config/hetero, with five hours
 of each preset compressed into 30 seconds. It takes about two hours, or ten minutes with only two synchronisers.
@@ -58,7 +62,13 @@ def parser() -> Parser:
         metavar="PROFILE",
         help="a straggler scenario, as for the training scripts; 0 for none, all for every preset; repeatable",
     )
-    add("--steps", type=int, default=100, metavar="N", help="measured steps per run (default: 100)")
+    add(
+        "--target",
+        metavar="METRIC=VALUE",
+        help="report the time, samples and bytes until a validation reaches this, such as acc=88.3%% or loss=2.5; "
+        "each round then has its own seed",
+    )
+    add("--steps", type=int, metavar="N", help=f"measured steps per run (default: {STEPS}; with --target, all)")
     add("--warmup", type=int, default=20, metavar="N", help="unmeasured steps before those (default: 20)")
     add("--rounds", type=int, default=1, metavar="R", help="repeat all runs R times and take medians (default: 1)")
     add("--out", type=Path, default=Path("out/compare"), metavar="DIR", help="output directory (default: out/compare)")
@@ -72,12 +82,16 @@ def main(argv: Sequence[str]) -> int:
 
     from heturun.compare.results import Comparison, plan_trials, resume_comparison
     from heturun.compare.storage import lock_directory, read_comparison, write_report
-    from heturun.compare.table import aggregate_results, markdown
+    from heturun.compare.table import aggregate_results, conclusions, markdown
+    from heturun.compare.target import Target
     from heturun.compare.variants import check_variants, expand_heteros, parse_variants
 
     variants = parse_variants(options.run, command)
-    check_variants(variants, options.hetero, command)
-    requested = Comparison(command=command, launcher=launcher, warmup=options.warmup, steps=options.steps)
+    target = None if options.target is None else Target.parse(options.target)
+    check_variants(variants, options.hetero, command, has_target=target is not None)
+    default_steps = STEPS if target is None else 0
+    steps = options.steps or default_steps
+    requested = Comparison(command=command, launcher=launcher, warmup=options.warmup, steps=steps, target=target)
     heteros = expand_heteros(options.hetero, lacking=_lacking(requested, variants[0]))
     trials, out = plan_trials(variants, heteros, options.rounds), options.out
     with nullcontext() if options.dry_run else lock_directory(out):
@@ -88,7 +102,10 @@ def main(argv: Sequence[str]) -> int:
                 print("heturun", shlex.join(comparison.argv(trial, f"{out}/trials/N")))
             return 0
         comparison = _run_trials(comparison, trials, out)
-    print(markdown(aggregate_results(comparison.results), for_terminal=True))
+    aggregates = aggregate_results(comparison.results, target)
+    print(markdown(aggregates, for_terminal=True))
+    if target is not None:
+        print(*conclusions(aggregates), sep="\n")
     print(write_report(out, {"": comparison}))
     return 1 if any(result.why for result in comparison.results) else 0
 
@@ -111,8 +128,9 @@ def _parse(argv: Sequence[str]) -> tuple[argparse.Namespace, tuple[str, ...], tu
     if not options.run:
         raise UserError("nothing to compare; give --run allreduce --run preduce, for example")
     for name, minimum in (("steps", 1), ("warmup", 0), ("rounds", 1)):
-        if getattr(options, name) < minimum:
-            raise UserError(f"--{name} {getattr(options, name)}: expected {minimum} or more")
+        value = getattr(options, name)
+        if value is not None and value < minimum:
+            raise UserError(f"--{name} {value}: expected {minimum} or more")
     check_limit("--rounds", options.rounds, MAX_ROUNDS)
     return options, tuple(launcher), command
 
@@ -136,6 +154,13 @@ def _lacking(comparison: Comparison, variant: Variant) -> list[str]:
     return [need for need, lacks in lacking.items() if lacks]
 
 
+def _check_target(comparison: Comparison) -> None:
+    """Raise `UserError` if a finished run lacks the target's metric, so that no further one runs in vain."""
+    for result in comparison.results:
+        if comparison.target is not None and not result.why:
+            comparison.target.check(result.figures.validations)
+
+
 def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> Comparison:
     """Run the pending trials in order, saving after each so that an interrupted comparison can resume."""
     from heturun.compare.progress import ProgressDisplay
@@ -144,9 +169,11 @@ def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> C
     from heturun.compare.storage import save_comparison, write_report
 
     failed: list[Trial] = []
+    _check_target(comparison)
     with ProgressDisplay(len(trials)) as display, exit_on_signal():
         try:
             if next_trial(trials, comparison, failed) is None:
+                save_comparison(out, comparison)  # the target may be a new one
                 display.log(
                     f"{out} already has results for all runs; use more --rounds or another --out to measure again"
                 )
@@ -157,6 +184,7 @@ def _run_trials(comparison: Comparison, trials: Sequence[Trial], out: Path) -> C
                 save_comparison(out, comparison)
                 failed += [trial] if result.why else []
                 display.log(str(result))
+                _check_target(comparison)
         except SystemExit:
             display.log(f"stopped; repeat the command to resume from {out}")
             if comparison.results:

@@ -49,12 +49,20 @@ COSTS = (
 
 
 class LossChart(NamedTuple):
-    """A loss chart: its file name, its x-axis label, whether that axis is logarithmic, and the curves to draw."""
+    """A chart of curves.
+
+    Attributes:
+        name: of its file.
+        unit, log_scale: the label of the x-axis, and whether that is logarithmic.
+        level: a value to mark with a dashed line.
+    """
 
     name: str
     unit: str
     log_scale: bool
     curves: Callable[[Aggregate], Sequence[Curve]]
+    title: str = "Training loss"
+    level: float | None = None
 
 
 LOSS_CHARTS = (
@@ -72,10 +80,23 @@ def draw_charts(aggregates: Sequence[Aggregate], theme: Theme) -> dict[str, byte
     rows = {"speed": [SPEED], "costs": COSTS}
     drawn = {name: [bars for bars in each if any(map(bars.length, aggregates))] for name, each in rows.items()}
     found = {name: draw_bars(aggregates, each, theme) for name, each in drawn.items() if each}
-    for chart in LOSS_CHARTS:
+    for chart in (*_target_charts(aggregates), *LOSS_CHARTS):
         if any(chart.curves(aggregate) for aggregate in aggregates):
             found[chart.name] = draw_losses(aggregates, theme, chart)
     return found
+
+
+def _target_charts(aggregates: Sequence[Aggregate]) -> list[LossChart]:
+    """Return the chart of the target's metric against time, if there is a target."""
+
+    def curves(aggregate: Aggregate) -> Sequence[Curve]:
+        return aggregate.to_target.curves if aggregate.to_target else ()
+
+    targets = {aggregate.to_target.target for aggregate in aggregates if aggregate.to_target}
+    return [
+        LossChart("target", "training time (s)", False, curves, f"Validation {target.metric}", target.value)
+        for target in targets
+    ]
 
 
 def draw_bars(aggregates: Sequence[Aggregate], rows: Sequence[Bars], theme: Theme) -> bytes:
@@ -113,17 +134,21 @@ def _draw_bar(axes: Any, aggregate: Aggregate, bars: Bars, *, place: int, colour
 
 
 def draw_losses(aggregates: Sequence[Aggregate], theme: Theme, chart: LossChart) -> bytes:
-    """Draw the training loss against time or traffic: a panel per scenario, a line per variant and round."""
+    """Draw a loss or metric against time or traffic: a panel per scenario, a line per variant and round."""
     from matplotlib.ticker import LogLocator
 
     colours, columns = _colours(aggregates), _by_hetero(aggregates)
     lines = {}
+    marker = "" if chart.level is None else "."  # a run may have a single validation
     with _panels(1, len(columns), height=3.6, theme=theme) as (figure, panels):
         for (hetero, here), axes in zip(columns.items(), panels[0], strict=True):
             for aggregate in here:
                 for curve in chart.curves(aggregate):
-                    (lines[aggregate.label],) = axes.plot(*zip(*curve, strict=True), color=colours[aggregate.label])
-            _set_title(axes, "Training loss", hetero)
+                    colour = colours[aggregate.label]
+                    (lines[aggregate.label],) = axes.plot(*zip(*curve, strict=True), color=colour, marker=marker)
+            if chart.level is not None:
+                axes.axhline(chart.level, color=theme.foreground, linestyle="--", linewidth=0.8)
+            _set_title(axes, chart.title, hetero)
             axes.set_xlabel(chart.unit, fontsize=8)
             if chart.log_scale:
                 axes.set_xscale("log")

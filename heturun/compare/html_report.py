@@ -31,6 +31,7 @@ dt { float: left; clear: left; margin-right: .6rem; font-weight: 600; } dd { mar
 pre { white-space: pre-wrap; }
 """
 ALT = {
+    "target": "The validation metric against training time, with the target as a dashed line",
     "speed": "Bar chart of each run's throughput in samples per second",
     "costs": "Bar charts of each run's pipeline bubble, sync wait, data sent and peak memory",
     "losses": "Training loss against training time",
@@ -71,6 +72,7 @@ def _section(section: Section) -> str:
     parts = [
         f"<h2>{escape(section.heading)}</h2>" if section.heading else "",
         *(f'<p class="conclusion">{escape(sentence)}</p>' for sentence in conclusions(section.aggregates)),
+        _chart("target", section.charts),
         _chart("speed", section.charts),
         _table(section.aggregates),
         _chart("losses", section.charts),
@@ -110,5 +112,9 @@ def _method(comparison: Comparison) -> str:
     lines += [f"    {variant.label}: {shlex.join(variant.options)}" for variant in variants]
     rounds = max((result.trial.round for result in comparison.results), default=0)
     summary = f"{rounds} round(s) of {comparison.steps} measured steps after {comparison.warmup} warm-up steps."
+    if not comparison.steps:
+        summary = f"{rounds} round(s) of the whole command."
+    if comparison.target is not None:
+        summary += escape(f" Each round has its own seed. The target is {comparison.target}.")
     commands = escape("\n".join(lines))
     return f"<details><summary>How it was measured</summary><p>{summary}</p><pre>{commands}</pre></details>"

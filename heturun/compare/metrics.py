@@ -12,7 +12,9 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import harmonic_mean, mean
-from typing import Any
+from typing import Any, NamedTuple
+
+import numpy as np
 
 from pipeline.core.io.file_format import replica_seconds
 
@@ -24,6 +26,23 @@ VALIDATION = re.compile(r"EVAL\s+loss (\S+)")
 IDLE = re.compile(r"--hetero .* has done nothing: .*")
 GROUPS = "groups_of_"  # prefix of the group-size counters in a summary
 RECENT = 0.1  # the loss at time t is averaged over this last fraction of t
+NOT_METRICS = ("epoch", "update", "samples", "format")  # the other numbers of a validation's record
+
+
+class Validation(NamedTuple):
+    """A validation's metrics, and what the run had spent until then.
+
+    Attributes:
+        seconds: of training, without start-up, validations and checkpoints.
+        samples: trained by all pipelines.
+        sent_bytes: between replicas.
+        metrics: by their names without `eval_`.
+    """
+
+    seconds: float
+    samples: float
+    sent_bytes: float
+    metrics: Mapping[str, float]
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -48,11 +67,17 @@ class RunMetrics:
     peak_bytes: float | None = None
     validation: float | None = None
     curve: Curve = ()
+    validations: Sequence[Validation] = ()
 
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> RunMetrics:
         """Rebuild from `dataclasses.asdict` after a JSON round trip."""
-        return cls(**{**values, "curve": tuple((at, _number(loss)) for at, loss in values["curve"])})
+        curve = tuple((at, _number(loss)) for at, loss in values["curve"])
+        validations = tuple(
+            Validation(seconds, samples, sent_bytes, {name: _number(metrics[name]) for name in metrics})
+            for seconds, samples, sent_bytes, metrics in values.get("validations", ())
+        )
+        return cls(**{**values, "curve": curve, "validations": validations})
 
 
 def extract_metrics(
@@ -95,12 +120,7 @@ def loss_at(curve: Curve, seconds: float) -> float | None:
 
 def _from_events(events: Sequence[Mapping[str, Any]], warmup: int) -> dict[str, Any]:
     """Read the --metrics records. Losses under --emulate are meaningless and omitted."""
-    windows: list[Mapping[str, Any]] = []
-    for event in events:
-        if event.get("event") == "window":
-            while windows and windows[-1]["update"] >= event["update"]:  # steps that a resumed run repeated
-                windows.pop()
-            windows.append(event)
+    windows = _without_repeats(events, "window")
     update, elapsed_s, curve = 0, 0.0, []
     samples = counted_s = steps = 0.0  # totals after the warm-up
     for window in windows:
@@ -117,7 +137,49 @@ def _from_events(events: Sequence[Mapping[str, Any]], warmup: int) -> dict[str, 
         "step_s": counted_s / steps if steps else None,
         "curve": () if emulated else tuple(curve) or None,
         "validation": _number(losses[-1]) if losses else None,
+        "validations": () if emulated else _validations(events),
     }
+
+
+def _without_repeats(events: Sequence[Mapping[str, Any]], kind: str) -> list[Mapping[str, Any]]:
+    """Return the records of one kind, less those of steps that a resumed run has repeated."""
+    records: list[Mapping[str, Any]] = []
+    for event in events:
+        if event.get("event") == kind and "update" in event:
+            while records and records[-1]["update"] >= event["update"]:
+                records.pop()
+            records.append(event)
+    return records
+
+
+def _validations(events: Sequence[Mapping[str, Any]]) -> tuple[Validation, ...]:
+    """Return the validations. The time and samples of one that lies inside a window are interpolated."""
+    updates = [0]
+    seconds = [0.0]
+    samples = [0.0]
+    for window in _without_repeats(events, "window"):
+        window_s = window["step_s"] * max(1, window["update"] - updates[-1])
+        updates.append(window["update"])
+        seconds.append(seconds[-1] + window_s)
+        samples.append(samples[-1] + window["samples_per_s"] * window_s)
+    traffic = _without_repeats(events, "sent")
+    validations = []
+    for record in _without_repeats(events, "validation"):
+        update = record["update"]
+        # A run that stops early has no window for its last steps, which count at the mean speed.
+        stretch = max(1.0, update / max(1, updates[-1]))
+        validation = Validation(
+            seconds=stretch * float(np.interp(update, updates, seconds)),
+            samples=stretch * float(np.interp(update, updates, samples)),
+            sent_bytes=max((sent["bytes"] for sent in traffic if sent["update"] <= update), default=0.0),
+            metrics={
+                name.removeprefix("eval_"): _number(value)
+                for name, value in record.items()
+                if name not in NOT_METRICS and isinstance(value, int | float | None)
+            },
+        )
+        validations.append(validation)
+    return tuple(validations)
 
 
 def _from_summary(summary: Mapping[str, Any], peaks: Callable[[Iterable[float]], float]) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from typing_extensions import override
 
 from heturun.compare.metrics import RunMetrics
+from heturun.compare.target import Target
 from heturun.compare.variants import Variant, hetero_label, hetero_options
 from heturun.launch.script_options import flag_values, uses_api, with_added_flags
 from pipeline.errors import UserError
@@ -26,7 +27,7 @@ MUST_MATCH = {
     "warmup": "--warmup",
     "steps": "--steps",
 }
-RESULTS_FORMAT = 1
+RESULTS_FORMAT = 2  # adds the target and the validations; a comparison without a target keeps format 1
 WINDOWS = 25  # speed lines per run: the resolution of the warm-up's end and of the loss curve
 
 
@@ -68,13 +69,21 @@ class Result:
 
 @dataclass(frozen=True, kw_only=True)
 class Comparison:
-    """All trials of one command. `launcher` holds heturun's own options; `results` are in trial order."""
+    """All trials of one command.
+
+    Attributes:
+        launcher: heturun's own options.
+        steps: those after the warm-up; 0 if the command says how long a run is.
+        target: with one, each round has its own seed.
+        results: in the order of the trials.
+    """
 
     command: tuple[str, ...] = ()
     launcher: tuple[str, ...] = ()
     warmup: int = 0
     steps: int = 0
     results: tuple[Result, ...] = ()
+    target: Target | None = None
 
     @property
     def as_threads(self) -> bool:
@@ -83,13 +92,18 @@ class Comparison:
 
     def argv(self, trial: Trial, directory: str) -> list[str]:
         """Return the arguments of the `heturun` command that runs `trial` and writes its output to `directory`."""
-        total = self.warmup + self.steps
-        places = ("--out", directory, "--runs", f"{directory}/tensorboard", "--metrics", f"{directory}/metrics.jsonl")
-        lines = () if "--disp-batches" in self.command else ("--disp-batches", str(max(1, total // WINDOWS)))
-        options = (*trial.variant.options, *hetero_options(trial.hetero), "--max-steps", str(total), *lines)
-        # `fit` trains one epoch by default, which may have too few steps.
-        epochs = ("--epochs", str(total)) if uses_api(self.command) and "--epochs" not in self.command else ()
-        return ["run", *with_added_flags(self.launcher, self.command, [*options, *epochs, *places])]
+        flags = [*trial.variant.options, *hetero_options(trial.hetero)]
+        if self.steps:
+            total = self.warmup + self.steps
+            flags += ["--max-steps", str(total)]
+            if "--disp-batches" not in self.command:
+                flags += ["--disp-batches", str(max(1, total // WINDOWS))]
+            if uses_api(self.command) and "--epochs" not in self.command:
+                flags += ["--epochs", str(total)]  # `fit` trains one epoch by default, which may have too few steps
+        if self.target is not None:
+            flags += ["--seed", str(trial.round - 1)]
+        flags += ["--out", directory, "--runs", f"{directory}/tensorboard", "--metrics", f"{directory}/metrics.jsonl"]
+        return ["run", *with_added_flags(self.launcher, self.command, flags)]
 
     def with_result(self, result: Result) -> Comparison:
         """Return a copy with `result` added, replacing an earlier result of the same trial."""
@@ -99,12 +113,18 @@ class Comparison:
 
     def to_values(self) -> dict[str, Any]:
         """Return the content of results.json."""
-        results = [
+        results: list[dict[str, Any]] = [
             {**each.trial.variant._asdict(), "hetero": each.trial.hetero, "round": each.trial.round,
-             "why": each.why, "folder": each.folder, "idle": each.idle, "figures": vars(each.figures)}
+             "why": each.why, "folder": each.folder, "idle": each.idle, "figures": dict(vars(each.figures))}
             for each in self.results
         ]  # fmt: skip
-        return {"format": RESULTS_FORMAT, **vars(self), "results": results}
+        values = {"format": RESULTS_FORMAT, **vars(self), "results": results}
+        if self.target is None:
+            values["format"] = 1
+            del values["target"]
+            for result in results:
+                del result["figures"]["validations"]
+        return values
 
     @classmethod
     def from_values(cls, values: Mapping[str, Any]) -> Comparison:
@@ -124,7 +144,8 @@ class Comparison:
             for each in values["results"]
         )
         commands = {name: tuple(values[name]) for name in ("command", "launcher")}
-        return cls(warmup=values["warmup"], steps=values["steps"], results=results, **commands)
+        target = Target(*values["target"]) if values.get("target") else None
+        return cls(warmup=values["warmup"], steps=values["steps"], results=results, target=target, **commands)
 
 
 def plan_trials(variants: Sequence[Variant], heteros: Sequence[str], rounds: int) -> list[Trial]:
@@ -147,11 +168,16 @@ def next_trial(trials: Sequence[Trial], comparison: Comparison, failed: Sequence
 def resume_comparison(
     stored: Comparison, requested: Comparison, variants: Sequence[Variant], *, where: str
 ) -> Comparison:
-    """Return `stored` after checking that `requested` continues it; variants, scenarios and rounds may be added.
+    """Return `stored` after checking that `requested` continues it.
+
+    Variants, scenarios and rounds may be added, and the target may change.
 
     Raises:
         UserError: the command, the options or the meaning of a label differ.
     """
+    if (stored.target is None) != (requested.target is None):
+        kind = "without" if stored.target is None else "with"
+        raise UserError(f"--out {where} has a comparison {kind} --target; give another --out, or remove it")
     for name, given in MUST_MATCH.items():
         if getattr(stored, name) != getattr(requested, name):
             raise UserError(f"--out {where} has a comparison with another {given}; give another --out, or remove it")
@@ -159,4 +185,4 @@ def resume_comparison(
     for each in variants:
         if known.get(each.label, each) != each:
             raise UserError(f"--run {each.label}: in {where} it stands for other options; give it another name")
-    return stored
+    return replace(stored, target=requested.target)

@@ -2,7 +2,7 @@
 
 OUT/results.json    all metrics; an interrupted comparison resumes from it
     index.html      the self-contained report
-    table.md, speed.png, costs.png, losses.png, traffic.png
+    table.md, target.png, speed.png, costs.png, losses.png, traffic.png
     trials/001 ...  each trial's log.txt, metrics.jsonl, summary.json and tensorboard/
 """
 
@@ -149,7 +149,7 @@ def write_report(directory: Path, comparisons: Mapping[str, Comparison]) -> Path
     """
     sections, tables = [], []
     for number, (heading, comparison) in enumerate(comparisons.items(), 1):
-        aggregates = aggregate_results(comparison.results)
+        aggregates = aggregate_results(comparison.results, comparison.target)
         light, dark = draw_charts(aggregates, LIGHT), draw_charts(aggregates, DARK)
         charts = {name: Chart(light[name], dark[name]) for name in light}
         sections.append(Section(heading, comparison, aggregates, charts))

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from heturun.compare.metrics import Curve, RunMetrics, loss_at
 from heturun.compare.results import Result
+from heturun.compare.target import Target, TargetRuns
 from heturun.compare.variants import hetero_label
 from pipeline.core.io.markdown import escape_markdown
 
@@ -29,6 +30,7 @@ class Aggregate:
         curves: (seconds, loss) of each round.
         costs: (MB sent by all workers, loss) of each round, assuming a constant sending rate.
         why, idle: as in `Result`, from the first round that has one.
+        to_target: the runs against --target, if that is given.
     """
 
     label: str
@@ -42,24 +44,31 @@ class Aggregate:
     costs: tuple[Curve, ...] = ()
     why: str = ""
     idle: str = ""
+    to_target: TargetRuns | None = None
 
 
-def aggregate_results(results: Sequence[Result]) -> list[Aggregate]:
+def aggregate_results(results: Sequence[Result], target: Target | None = None) -> list[Aggregate]:
     """Return the table's rows, by scenario and then by variant, each in order of first appearance."""
     found = []
     for hetero in dict.fromkeys(result.trial.hetero for result in results):
         here = [result for result in results if result.trial.hetero == hetero]
         labels = list(dict.fromkeys(result.trial.variant.label for result in here))
-        found += [_aggregate(label, labels[0], here) for label in labels]
+        found += [_aggregate(label, labels[0], here, target) for label in labels]
     return found
 
 
-def _aggregate(label: str, first: str, here: Sequence[Result]) -> Aggregate:
+def _aggregate(label: str, first: str, here: Sequence[Result], target: Target | None) -> Aggregate:
     rounds = {result.trial.round: result.figures for result in here if result.trial.variant.label == label}
     base = {result.trial.round: result.figures for result in here if result.trial.variant.label == first}
     ends = {number: _first_end(here, number) for number in rounds}
     each = rounds.values()
+    to_target = None
+    if target is not None:
+        runs = {number: figures.validations for number, figures in rounds.items()}
+        baseline = {number: figures.validations for number, figures in base.items()}
+        to_target = TargetRuns(target, runs, runs if label == first else baseline)
     return Aggregate(
+        to_target=to_target,
         label=label,
         hetero=here[0].trial.hetero,
         figures=_medians(list(each)),
@@ -101,7 +110,7 @@ def _median(values: Iterable[float | None]) -> float | None:
 
 
 def _medians(each: Sequence[RunMetrics]) -> RunMetrics:
-    names = [field.name for field in dataclasses.fields(RunMetrics) if field.name != "curve"]
+    names = [field.name for field in dataclasses.fields(RunMetrics) if field.name not in ("curve", "validations")]
     found: dict[str, Any] = {name: _median(getattr(figures, name) for figures in each) for name in names}
     return RunMetrics(**found)
 
@@ -137,7 +146,66 @@ def _speed_up(aggregate: Aggregate) -> str:
     return "" if aggregate.speed_up is None else f"{aggregate.speed_up:.2f}x"
 
 
+def _with_range(values: Sequence[float], text: Callable[[float], str]) -> str:
+    if not values:
+        return ""
+    if any(map(math.isnan, values)):
+        return "nan"
+    if min(values) == max(values):
+        return text(values[0])
+    return f"{text(median(values))} ({text(min(values))} to {text(max(values))})"
+
+
+def _cost(costs: Sequence[float]) -> str:
+    """Format the rounds' costs to the target; one that has missed it counts as more than any other."""
+    return _with_range(costs, lambda cost: "missed" if cost == math.inf else _number(cost))
+
+
+def _reached(runs: TargetRuns) -> str:
+    return f"{sum(map(math.isfinite, runs.seconds))} of {len(runs.seconds)}"
+
+
+def _sooner(runs: TargetRuns) -> str:
+    return "" if runs.times_sooner is None else f"{runs.times_sooner:.2f}x"
+
+
+def _difference(runs: TargetRuns) -> str:
+    if runs.difference is None:
+        return ""
+    difference, margin = runs.difference
+    return f"{difference:+.2g}" if margin is None else f"{difference:+.2g} ± {margin:.2g}"
+
+
+def _target_column(title: str, meaning: str, cell: Callable[[TargetRuns], str]) -> Column:
+    return Column(title, meaning, lambda aggregate: "" if aggregate.to_target is None else cell(aggregate.to_target))
+
+
 COLUMNS = (
+    _target_column("reached", "seeds with a validation that meets the target", _reached),
+    _target_column(
+        "time to target (s)",
+        "training time until the first such validation: median over the seeds, and range",
+        lambda runs: _cost(runs.seconds),
+    ),
+    _target_column("sooner", "the first run's time over this one's, with the same seed", _sooner),
+    _target_column(
+        "samples to target",
+        "samples that all pipelines had trained by then",
+        lambda runs: _cost(runs.costs(lambda validation: validation.samples)),
+    ),
+    _target_column(
+        "sent to target (MB)",
+        "data that the replicas had exchanged by then",
+        lambda runs: _cost(runs.costs(lambda validation: validation.sent_bytes / 1e6)),
+    ),
+    _target_column(
+        "final value",
+        "the target's metric at the last validation",
+        lambda runs: _with_range(runs.final_values, "{:.4g}".format),
+    ),
+    _target_column(
+        "difference", "of the final value to the first run's with the same seed: mean and 95 % interval", _difference
+    ),
     Column("samples/s", "total throughput after the warm-up: median over the rounds, and range", _speed),
     Column("speed-up", "throughput relative to the first run, within the same round", _speed_up),
     Column("step (ms)", "time per optimiser step, after the warm-up", lambda s: _number(s.figures.step_s, 1e-3)),
@@ -191,19 +259,47 @@ def conclusions(aggregates: Sequence[Aggregate]) -> list[str]:
     sentences = []
     for hetero in dict.fromkeys(aggregate.hetero for aggregate in aggregates):
         here = [aggregate for aggregate in aggregates if aggregate.hetero == hetero]
-        fastest = max(
-            (aggregate for aggregate in here if aggregate.speed_up), key=lambda s: s.speed_up or 0, default=None
-        )
-        if fastest is None or len(here) < 2:
+        sentence = _first_at_target(here) or _fastest(here)
+        if not sentence:
             continue
-        first = "is the fastest" if fastest is here[0] else f"trains {_speed_up(fastest)} as fast as {here[0].label}"
-        with_loss = [
-            aggregate for aggregate in here if aggregate.equal_loss is not None and math.isfinite(aggregate.equal_loss)
-        ]
-        best = min(with_loss, key=lambda s: s.equal_loss or 0, default=None)
-        second = "" if best is None else f"; {best.label} has the lowest loss at equal time"
         where = f"{hetero_label(hetero)}: " if hetero else ""
-        sentences.append(f"{where}{fastest.label} {first}{second}.")
+        sentences.append(f"{where}{sentence}.")
         idle = [f"{aggregate.label}: {aggregate.idle}." for aggregate in here if aggregate.idle]
         sentences += idle[:1]
     return sentences
+
+
+def _first_at_target(aggregates: Sequence[Aggregate]) -> str:
+    """Say which variant's median time to the target is the shortest; "" without a target."""
+    runs = {aggregate.label: aggregate.to_target for aggregate in aggregates if aggregate.to_target}
+    if not runs:
+        return ""
+    seconds = {label: median(runs[label].seconds) for label in runs}
+    first = min(seconds, key=seconds.__getitem__)
+    target = runs[first].target
+    if seconds[first] == math.inf:
+        return f"no variant reaches {target} in most of its rounds"
+    sentence = f"{first} reaches {target} first, after {_number(seconds[first])} s"
+    missing = [label for label in seconds if seconds[label] == math.inf]
+    if missing:
+        sentence += f"; it is missed by {', '.join(missing)}"
+    return sentence
+
+
+def _fastest(aggregates: Sequence[Aggregate]) -> str:
+    """Say which variant has the highest throughput, and which the lowest loss at equal time."""
+    fastest = max(aggregates, key=lambda aggregate: aggregate.speed_up or 0)
+    if not fastest.speed_up or len(aggregates) < 2:
+        return ""
+    if fastest is aggregates[0]:
+        sentence = f"{fastest.label} is the fastest"
+    else:
+        sentence = f"{fastest.label} trains {_speed_up(fastest)} as fast as {aggregates[0].label}"
+    losses = {
+        aggregate.label: aggregate.equal_loss
+        for aggregate in aggregates
+        if aggregate.equal_loss is not None and math.isfinite(aggregate.equal_loss)
+    }
+    if losses:
+        sentence += f"; {min(losses, key=losses.__getitem__)} has the lowest loss at equal time"
+    return sentence

@@ -128,7 +128,9 @@ def hetero_label(hetero: str) -> str:
     return f"random {seconds:g} s stalls (--hetero {hetero})" if seconds else "no stragglers"
 
 
-def check_variants(variants: Sequence[Variant], heteros: Sequence[str], command: Sequence[str]) -> None:
+def check_variants(
+    variants: Sequence[Variant], heteros: Sequence[str], command: Sequence[str], *, has_target: bool = False
+) -> None:
     """Check that each option has one source: compare itself, --run, --hetero, or the command after `--`.
 
     Raises:
@@ -139,6 +141,8 @@ def check_variants(variants: Sequence[Variant], heteros: Sequence[str], command:
     if twice is not None:
         raise UserError(f"--run {twice} was given twice; one run is enough, --rounds repeats it")
     taken = {name: f"heturun compare sets it; {instead}" for name, instead in SET_HERE.items()}
+    if has_target:
+        taken["--seed"] = "with --target, the rounds have the seeds 0, 1, ...; leave it out"
     if heteros:
         taken["--hetero"] = "it is also given before --; give it once"
     for each in variants:

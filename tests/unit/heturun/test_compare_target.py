@@ -1,0 +1,102 @@
+"""`heturun compare --target`: the time, samples and bytes until a validation reaches a value."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+from heturun.commands import compare
+from heturun.compare.metrics import extract_metrics
+from heturun.compare.storage import read_comparison
+from pipeline.errors import UserError
+
+# By --kind: the seconds of a step, and each seed's accuracy after 10, 20 and 30 steps of 8 samples.
+RUNS = {
+    "plain": (1.0, [[0.5, 0.9, 0.95], [0.5, 0.8, 0.9], [0.9, 0.8, 0.91]]),
+    "quick": (0.25, [[0.5, 0.9, 0.96], [0.5, 0.8, 0.92], [0.5, 0.9, 0.94]]),
+    "lossy": (0.1, [[0.9, 0.9, 0.9], [0.5, 0.6, 0.7], [0.5, 0.6, None]]),
+}
+
+
+def window(update, step_s):
+    return {"event": "window", "update": update, "step_s": step_s, "samples_per_s": 8 / step_s, "loss": 1.0}
+
+
+def validation(update, accuracy):
+    return {"event": "validation", "epoch": 0, "update": update, "samples": 99, "loss": 30 / update, "acc": accuracy}
+
+
+@pytest.fixture
+def launches(monkeypatch, tmp_path):
+    """Replace the jobs by their metrics files; return the flags of each."""
+    launches = []
+
+    def run_heturun(argv, log, printed):
+        flags = dict(zip(argv, argv[1:], strict=False))
+        launches.append(flags)
+        step_s, accuracies = RUNS[flags["--kind"]]
+        events = []
+        for update, accuracy in zip((10, 20, 30), accuracies[int(flags["--seed"])], strict=True):
+            sent = {"event": "sent", "update": update, "bytes": update * 2e6}
+            events += [window(update, step_s), sent, validation(update, accuracy)]
+        Path(flags["--metrics"]).write_text("\n".join(map(json.dumps, events)))
+        log.touch()
+        return 0
+
+    monkeypatch.setattr("heturun.compare.runner.run_heturun", run_heturun)
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    return launches
+
+
+def run(*options, flags=()):
+    runs = [word for kind in RUNS for word in ("--run", f"{kind}: --kind {kind}")]
+    command = [sys.executable, "train.py", *flags]
+    return compare.main(["-w", "1", "--rounds", "3", "--out", "out", *runs, *options, "--", *command])
+
+
+def test_each_variant_gets_its_costs_to_the_target_and_a_miss_shows(launches, capsys):
+    assert run("--target", "acc=90%") == 0
+    printed = capsys.readouterr().out
+    plain, quick, lossy = (line.split(" | ")[1:8] for line in printed.splitlines()[2:5])
+    assert plain == ["3 of 3", "20 (10 to 30)", "1.00x", "160 (80 to 240)", "40 (20 to 60)", "0.91 (0.9 to 0.95)", ""]
+    assert quick[1:3] == ["5 (5 to 7.5)", "4.00x"]
+    assert quick[6] == "+0.02 ± 0.025"  # of 0.01, 0.02 and 0.03
+    assert lossy[:3] == ["1 of 3", "missed (1 to missed)", ""]
+    assert lossy[5:] == ["nan", ""]
+    assert "quick reaches acc >= 0.9 first, after 5 s; it is missed by lossy." in printed
+    assert Path("out/target.png").read_bytes().startswith(b"\x89PNG")
+    assert not any("--max-steps" in flags for flags in launches)
+
+
+def test_a_wrong_metric_stops_after_one_run_and_another_target_repeats_none(launches, capsys, monkeypatch):
+    monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
+    with pytest.raises(UserError, match="the validations have loss, acc;"):
+        run("--target", "accuracy=0.9")
+    assert len(launches) == 1
+    run("--target", "acc=0.99")
+    assert "no variant reaches acc >= 0.99" in capsys.readouterr().out
+    run("--target", "eval_loss=1.5")
+    assert "lossy reaches loss <= 1.5 first, after 2 s." in capsys.readouterr().out
+    assert len(launches) == 9
+    assert str(read_comparison(Path("out")).target) == "loss <= 1.5"
+    with pytest.raises(UserError, match="has a comparison with --target"):
+        run()
+
+
+@pytest.mark.parametrize("text", ["acc", "0.9", "acc=high", "acc=nan", "acc=0,9"])
+def test_a_malformed_target_is_refused(launches, text):
+    with pytest.raises(UserError, match="expected METRIC=VALUE"):
+        run("--target", text)
+
+
+def test_a_seed_in_the_command_is_refused_since_the_rounds_would_ignore_it(launches):
+    with pytest.raises(UserError, match="--seed after --"):
+        run("--target", "acc=0.9", flags=["--seed", "7"])
+
+
+def test_a_validation_inside_a_window_is_interpolated_and_a_repeated_one_counts_once():
+    events = [window(10, 1.0), validation(15, 0.9), validation(15, 0.7), window(20, 3.0)]
+    (measured,) = extract_metrics(events=events, warmup=0).validations
+    assert measured == (25.0, pytest.approx(120), 0.0, {"loss": 2.0, "acc": 0.7})
