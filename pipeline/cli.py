@@ -47,7 +47,7 @@ LAYOUT_GROUPS = (  # of the flags that the launcher takes from the command line 
     *("placement and partition", "pipeline schedule", "replica synchronisation", "model averaging"),
     *("gossip", "compression", "parameter servers"),
 )
-_OTHER_TRAINER_FLAGS = ("batch_size", "snapshot_every")
+_OTHER_TRAINER_FLAGS = ("batch_size", "snapshot_every", "stay_split")
 # Variables in which heturun, torchrun, MPI and Slurm give a process its rank. Reading them initialises nothing.
 _RANK_VARIABLES = ("RANK", "OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "SLURM_PROCID")
 

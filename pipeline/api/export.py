@@ -8,11 +8,13 @@ anything else    one safetensors file that `load_state_dict` takes strictly; als
 from __future__ import annotations
 
 import copy
+import inspect
 import json
 import os
 import secrets
 import shutil
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,6 +27,7 @@ from torch import Tensor, nn
 from pipeline.api.export_files import is_exported_file, replace_export
 from pipeline.api.final_weights import IS_NONE, is_peft_model, like, put_missing_state, values_by_id
 from pipeline.checkpointing.export_metadata import METADATA, transformers_config, write_config
+from pipeline.core import patches
 from pipeline.core.io.atomic_write import atomic_replace, describe_write_error, fsync_directory
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
@@ -82,7 +85,7 @@ def export_model(
     if is_plain_directory:  # its config has no quantisation
         trained = with_tensors(trained, dequantised)
     if is_peft_model(source) and not is_file:  # an adapter does not need the base model's weights
-        unchecked_ids |= {id(weight) for weight in trained.parameters() if weight.is_meta and not weight.requires_grad}
+        unchecked_ids |= {id(weight) for weight in trained.parameters() if not weight.requires_grad}
     _finite({name: weight for name, weight in trained.named_parameters() if id(weight) not in unchecked_ids})
     if is_file:
         return _write_state(trained.state_dict(), target, processing_class)
@@ -149,7 +152,9 @@ def _save_pretrained(model: nn.Module, target: Path, directory: Path) -> None:
     """Call the model's `save_pretrained`; if that fails for any reason but the disk, save its state dict instead."""
     try:
         tolerate_bad_configs(model)
-        model.save_pretrained(str(directory))  # type: ignore[operator]
+        _drop_methods_of_original(model)
+        with saving_on_this_rank(model):
+            model.save_pretrained(str(directory))  # type: ignore[operator]
     except (OSError, SafetensorError):
         raise
     except Exception as error:
@@ -160,6 +165,24 @@ def _save_pretrained(model: nn.Module, target: Path, directory: Path) -> None:
             f"warning: save_pretrained failed ({one_line(error)}); {target / WEIGHTS_FILE} has the weights alone, "
             "for load_state_dict"
         )
+
+
+def _drop_methods_of_original(model: nn.Module) -> None:
+    """Let a shallow copy use its class's `save_pretrained`, if its own attribute binds that to the original."""
+    attribute = vars(model).get("save_pretrained")
+    of_class = getattr(type(model), "save_pretrained", None)
+    if attribute is None or of_class is None:
+        return
+    method = inspect.unwrap(attribute)
+    if getattr(method, "__func__", method) is inspect.unwrap(of_class):
+        del vars(model)["save_pretrained"]
+
+
+def saving_on_this_rank(model: nn.Module) -> AbstractContextManager[None]:
+    """Return a context in which transformers writes a model's files on any rank of a process group."""
+    if not hasattr(type(model), "should_save_on_this_rank"):  # earlier versions do so anyway
+        return nullcontext()
+    return patches.SAVING_RANK.applied(model, should_save_on_this_rank=bool)
 
 
 def _pack_extra_state(model: nn.Module, state: dict[str, Any], prefix: str, metadata: Any) -> None:

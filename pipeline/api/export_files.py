@@ -58,7 +58,7 @@ def replace_export(source: Path, target: Path, *, init: str | None = None) -> No
         (target / name).parent.mkdir(parents=True, exist_ok=True)
         (source / name).replace(target / name)
     for name in old_files - new_files:
-        (target / name).unlink()
+        (target / name).unlink(missing_ok=True)  # another host may be writing the same export
 
 
 def _model_files(directory: Path) -> set[Path]:

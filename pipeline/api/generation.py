@@ -16,6 +16,7 @@ from pipeline.api.job import chief_host
 from pipeline.api.lockstep import Lockstep, checksum
 from pipeline.api.own_module import redirect_dispatch_hooks
 from pipeline.cluster.stage_link import CONNECTING, StageLink
+from pipeline.cluster.world import World
 from pipeline.errors import PeerLost, UserError
 from pipeline.models.modes import saved_modes
 from pipeline.models.quantised import move_attached
@@ -36,14 +37,22 @@ class Call(IntEnum):
     OTHER = 2
 
 
+class CalledAlone(UserError):
+    """Another stage has gone on to another call. It runs its `Generation.serve_lone_call`, and then waits."""
+
+
 class Generation:
     """Generates with a model that `trainer` holds one stage of; all ranks construct it. It outlives the trainer.
 
     Without a trainer, the model is whole, and stays on its device. `for_forward` connects the stages even if the model
     has no `generate`.
+
+    Attributes:
+        serve_lone_call: what this rank does when another gets `CalledAlone`.
     """
 
     def __init__(self, model: object, trainer: Worker | None = None, *, for_forward: bool = False) -> None:
+        self.serve_lone_call: Callable[[], object] = lambda: None
         self._model = model
         self._link: StageLink | None = None
         self._device: torch.device | None = None
@@ -60,12 +69,12 @@ class Generation:
                 self._link = StageLink(world)
             elif not world.placement.is_rectangle:
                 world.barrier(CONNECTING)  # as the deeper pipelines do
-            self._patience_s = _patience_s(trainer)
+            self._patience_s = patience_s(trainer)
 
     def announce(self, call: Call) -> None:
         """Announce a call other than `generate` to the pipeline's ranks, since one may be waiting in `generate`.
 
-        That rank takes part in an export. For any other call it gets an error, and is waited for.
+        That rank takes part in an export. For any other call it gets `CalledAlone`, and is waited for.
         """
         if self._link is None:
             return
@@ -74,6 +83,7 @@ class Generation:
             calls = {stage_call for stage_call, _ in rows}
             if Call.GENERATE not in calls or Call.EXPORT in calls:
                 return
+            self.serve_lone_call()
 
     def __call__(
         self,
@@ -92,7 +102,7 @@ class Generation:
         if not isinstance(model, nn.Module) or not (method or hasattr(model, "generate")):
             raise UserError(f"{type(model).__name__} has no generate method; give it one, or use a model that has")
         if self._link is not None:
-            self._meet(self._link, _fingerprint(args, kwargs), join_export)
+            self._meet(self._link, fingerprint(args, kwargs), join_export)
         device = self._device or next((tensor.device for tensor in model.parameters()), torch.device("cpu"))
         inputs = tensors_in((args, kwargs))
         model_class: Any = type(model)
@@ -114,11 +124,11 @@ class Generation:
             return result.to(inputs[0].device)
         return result
 
-    def _meet(self, link: StageLink, fingerprint: int, join_export: Callable[[], object]) -> None:
+    def _meet(self, link: StageLink, arguments: int, join_export: Callable[[], object]) -> None:
         """Wait until all stages have called `generate` with the same arguments, and join their exports meanwhile."""
         while True:
             try:
-                rows = link.gather([Call.GENERATE, fingerprint], timeout_s=self._patience_s)
+                rows = link.gather([Call.GENERATE, arguments], timeout_s=self._patience_s)
             except PeerLost as error:
                 raise UserError(
                     f"generate was not called on every stage ({error}); {_ALL_RANKS}; if they only come later than "
@@ -129,22 +139,28 @@ class Generation:
                 break
             join_export()
         if Call.OTHER in calls:
-            raise UserError(f"generate was called on stage {link.rank}, not on {calls.index(Call.OTHER)}; {_ALL_RANKS}")
+            raise CalledAlone(
+                f"generate was called on stage {link.rank}, not on {calls.index(Call.OTHER)}; {_ALL_RANKS}"
+            )
         if len(set(fingerprints)) > 1:
             raise UserError("generate has other arguments on another stage; give all ranks of a pipeline the same")
 
 
-def _patience_s(trainer: Worker) -> float:
+def main_stage(world: World) -> int:
+    """Return the stage of this pipeline that the main rank has, or would have."""
+    chief = chief_host(world)
+    stages_on_chief = [stage for stage in range(world.num_stages) if world.row[stage].host == chief]
+    return min(stages_on_chief, default=0)
+
+
+def patience_s(trainer: Worker) -> float:
     """Return how long this rank waits for the others to call `generate`.
 
     The main stage is the one that calls it alone by mistake, so it gives up early. It is also the one that is late for
     a good reason, such as an export, so the others wait for the whole timeout.
     """
     world = trainer.world
-    chief = chief_host(world)
-    stages_on_chief = [stage for stage in range(world.num_stages) if world.row[stage].host == chief]
-    main_stage = min(stages_on_chief, default=0)
-    if world.stage != main_stage:
+    if world.stage != main_stage(world):
         return world.timeout_s
     closing_s = CLOSE_S if trainer.settings.report_to else 0.0  # by which the logging rank may leave `fit` later
     short_wait_s = max(MIN_PATIENCE_S, world.timeout_s / 10)
@@ -176,7 +192,7 @@ def labelled_prompt(
     return example
 
 
-def _fingerprint(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
+def fingerprint(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
     """Return a checksum of the tensors and numbers in a call. Other objects, such as a streamer, may differ."""
     values = [*args, *(kwargs[name] for name in sorted(kwargs))]
     numbers = torch.tensor([value for value in values if isinstance(value, int | float)], dtype=torch.float64)

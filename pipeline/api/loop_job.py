@@ -61,6 +61,7 @@ class LoopJob:
         given: the options of the user and the launcher. What start-up decides is in the worker's plan.
         resume: the checkpoint that was loaded last.
         has_failed: set it if the other ranks must not be waited for any more.
+        script_has_model: set it while the model is whole again; calls then leave its weights as they are.
 
     Raises:
         UserError: the model or the launcher does not fit such a loop.
@@ -87,6 +88,7 @@ class LoopJob:
         self.resume: ResumeState | None = None
         self.is_closed = False
         self.has_failed = False
+        self.script_has_model = False
         self._optimizer = optimizer
         self._check = check
         self._close_caller = close
@@ -151,10 +153,10 @@ class LoopJob:
             raise UserError("this Pipeline is closed; call its methods before close(), or inside its `with` block")
         try:
             with logging_rank(self.world.rank), kept_torch_generators(self.world.device), training_mode(self.model):
-                if self._started is not None:
+                if self._started is not None and not self.script_has_model:
                     self.worker.stage.weights.accept_changes()
                 yield
-                if self._started is not None:
+                if self._started is not None and not self.script_has_model:
                     self._started.hide_borrowed_weights()
         except UserError:
             raise

@@ -110,6 +110,8 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "attempt": None,
         "no_encryption": True,
         "require_encryption": False,
+        # Absent from release 7a7ab9a0 as well.
+        "stay_split": True,
     }
 )
 

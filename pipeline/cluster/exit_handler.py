@@ -44,6 +44,12 @@ def control_channel() -> LauncherConnection | None:
 
 
 _channels: dict[tuple[int, str], LauncherClient | None] = {}
+_rescues: list[Callable[[], str | None]] = []  # at most one
+
+
+def before_refusal(rescue: Callable[[], str | None]) -> None:
+    """Call `rescue`, in place of any earlier one, if a `UserError` ends the script. Its result joins the message."""
+    _rescues[:] = [rescue]
 
 
 @contextmanager
@@ -60,6 +66,9 @@ def report_failures(control: LauncherConnection | None = None) -> Iterator[None]
         yield
     except UserError as error:
         line = " ".join(str(error).split())
+        note = _rescues.pop()() if _rescues else None
+        if note is not None:
+            line += f"; {note}"
         _exit("" if report_user_error(line, control) else f"error: {line}\n", status=USER_STATUS)
     except UntrustedMessage as error:
         line = f"error: {' '.join(str(error).split())}"

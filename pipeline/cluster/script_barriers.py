@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import socket
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import count
 from typing import Any
@@ -28,6 +28,7 @@ ELASTIC_WAIT_S = 60.0
 _POLL_S = 0.05
 
 _calls = count()  # all ranks make the same calls in the same order
+_listeners: list[Callable[[], None]] = []
 _store: list[SharedValues] = []  # at most one
 
 
@@ -62,8 +63,20 @@ def main_first(state: Any, *, local: bool) -> Iterator[None]:
             _mark(key)
 
 
+@contextmanager
+def before_each_barrier(listener: Callable[[], None]) -> Iterator[None]:
+    """In the body, call `listener` whenever this rank is about to wait for everyone."""
+    _listeners.append(listener)
+    try:
+        yield
+    finally:
+        _listeners.remove(listener)
+
+
 def wait_for_everyone() -> None:
     """Return when all ranks have called this."""
+    for listener in _listeners:
+        listener()
     me = identify(os.environ, hostname=socket.gethostname())
     key = _next_key()
     _mark(f"{key}/{me.rank}")

@@ -185,6 +185,26 @@ RENAMED_WEIGHTS = Patch(
     "Trainer._issue_warnings_after_load",
     "On a resume, Trainer skips the weights that save_pretrained has renamed, and only warns.",
 )
+TRAIN_END = Patch(
+    "transformers",
+    "CallbackHandler.on_train_end",
+    "Callbacks merge, save or upload the model there, so it must be whole first.",
+)
+SAVING = Patch(
+    "transformers",
+    "PreTrainedModel.save_pretrained PeftModel.save_pretrained PushToHubMixin.push_to_hub",
+    "All ranks run the end of a script that was written for one process, which may load what it has just saved.",
+)
+SAVING_RANK = Patch(
+    "transformers",
+    "PreTrainedModel.should_save_on_this_rank",
+    "Only rank 0 of the process group would write, which need not be the main rank or share its disk.",
+)
+SCRIPT_BARRIER = Patch(
+    "torch",
+    "distributed.barrier",
+    "A rank that generates or saves alone needs an answer from those that wait for it at a barrier.",
+)
 MODEL_METHODS = Patch(
     "transformers",
     "PreTrainedModel.forward PreTrainedModel.generate PreTrainedModel.save_pretrained",

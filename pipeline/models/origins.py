@@ -59,18 +59,26 @@ class Origin:
         """Whether both stand for the same value, wherever it is stored."""
         return (self.checksum, self.dtype, self.quantisation) == (other.checksum, other.dtype, other.quantisation)
 
-    def to_tensor(self) -> Tensor:
-        """Return it as JSON in a tensor, which is stored and sent like any other."""
+    def to_json(self) -> str:
         values = asdict(self)
         if not self.converted_for:  # so that 0.2.0 still reads the record
             del values["converted_for"]
-        return torch.frombuffer(bytearray(json.dumps(values).encode()), dtype=torch.uint8)
+        return json.dumps(values)
+
+    def to_tensor(self) -> Tensor:
+        """Return it as JSON in a tensor, which is stored and sent like any other."""
+        return torch.frombuffer(bytearray(self.to_json().encode()), dtype=torch.uint8)
 
     @classmethod
     def from_tensor(cls, tensor: Tensor) -> Origin:
         """Invert `to_tensor`; raises `UserError` for anything else."""
+        return cls.from_json(bytes(tensor.to(torch.uint8).flatten().tolist()))
+
+    @classmethod
+    def from_json(cls, text: str | bytes) -> Origin:
+        """Invert `to_json`; raises `UserError` for anything else."""
         try:
-            values = json.loads(bytes(tensor.tolist()))
+            values = json.loads(text)
             return cls(**values | {"quantisation": values["quantisation"] and Quantisation(*values["quantisation"])})
         except (ValueError, TypeError, KeyError) as error:
             raise UserError(f"the record of a frozen weight is damaged ({error}); give an intact checkpoint") from None

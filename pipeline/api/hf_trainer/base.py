@@ -57,8 +57,8 @@ class TrainerBase(transformers.Trainer):
         job = self._job
         if job is None or job.model is not self.model:
             return False
-        if job.is_closed:  # only a model that is still whole can begin another job
-            return job.is_split
+        if job.is_closed:  # only a model that is whole can begin another job
+            return job.is_split and not job.state.is_whole
         return job.is_started
 
     @property

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, ClassVar
+from weakref import WeakSet
 
 from torch import nn
 from torch.optim import Optimizer
@@ -23,6 +24,8 @@ from pipeline.api.hf_trainer.loss_mean import Mean, MeanTest
 from pipeline.api.hf_trainer.model_methods import ModelMethods
 from pipeline.api.hf_trainer.peers import Peers
 from pipeline.api.hf_trainer.updates import Updates
+from pipeline.api.hf_trainer.whole.saving import Saving
+from pipeline.api.hf_trainer.whole.state import ModelState
 from pipeline.api.loop_job import LoopJob
 from pipeline.api.loop_options import check_loop_options
 from pipeline.api.model_files import ModelFiles
@@ -32,6 +35,7 @@ from pipeline.core.log import get_logger, logging_rank
 from pipeline.datasets.user_batches import UserData, prepare_own_batches
 from pipeline.errors import PeerLost, Preempted, TooFewReplicas, UserError
 from pipeline.loading.counting import Count
+from pipeline.models.offloading import stop_offloading
 from pipeline.models.replay.released import Released
 from pipeline.replan.attempt_settings import attempt_decisions
 from pipeline.replan.snapshots import Snapshots
@@ -49,9 +53,11 @@ class TrainerJob:
 
     Attributes:
         peers: exists once the job has started.
+        is_mid_training: whether an update has been made since the last training ended.
     """
 
     _running: ClassVar[list[TrainerJob]] = []  # a process has one process group, and so one running job
+    _trained_in_stages: ClassVar[WeakSet[object]] = WeakSet()  # the modules and optimisers of earlier jobs
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, loss: TrainerLoss, world: World, args: Any) -> None:
         if any(isinstance(parameter, Released) for parameter in model.parameters()):
@@ -71,15 +77,26 @@ class TrainerJob:
         check_loop_options(options)
         user_optimizer = UserOptimizer(model, optimizer)
         given = attempt_decisions(options.settings, world)
+        if given.settings.init is not None and any(part in self._trained_in_stages for part in model.modules()):
+            given = given.add(init=None, init_partial=False)  # it would undo that training
         settings = given.settings
         self._must_split = options.settings.microbatches is not None  # a count that the launcher gives changes no loss
         self._accumulate = args.gradient_accumulation_steps
         self.loop = LoopJob(model, user_optimizer, given, world, files=ModelFiles(model), check=True, close=self.close)
-        self.methods = ModelMethods(self.loop, self.call)
+        self.state = ModelState(self.loop)
+        self.saving = Saving(world, settings)
+        self.methods = ModelMethods(self.loop, self.state, self.saving, self.call)
+        self.is_mid_training = False
+        self._until_closed = ExitStack()
         self.gradients = UpdateGradients(self.loop)
         with logging_rank(world.rank):
             logger.info(describe_batch(model, settings, world, accumulate=self._accumulate))
             set_up_device(settings, world)
+
+    @classmethod
+    def running(cls) -> TrainerJob | None:
+        """Return the job that this process has started last."""
+        return next(iter(cls._running), None)
 
     @property
     def settings(self) -> Settings:
@@ -106,12 +123,15 @@ class TrainerJob:
         """Run the body as `LoopJob.call` does, on a model that has its own methods."""
         if self.is_closed:
             raise UserError("this Trainer's job has ended, by end() or because another has begun; use it before that")
+        self.state.stop_being_awaited()
         with self.methods.originals(), self.loop.call():
             yield
         self.gradients.attach()  # a callback's call has cleared them
 
     def close(self) -> None:
         """Wait for the other ranks and leave the job."""
+        self.state.stop_being_awaited()
+        self._until_closed.close()
         with self.methods.originals():
             self.loop.close()
 
@@ -122,7 +142,8 @@ class TrainerJob:
         while self._running:
             self._running.pop().close()
         world = self.world
-        with self.loss.undoing_records(), self.call():
+        stop_offloading(self.model)
+        with self.loss.undoing_records(), self.call(), self.state.cutting():
             test = MeanTest(self.model, self.loss, count_items, world.device)
             mean = test.run(batch)
             has_other_rows = not batch.is_divisible or batch.size > self.settings.global_batch_size(world.num_pipelines)
@@ -134,12 +155,20 @@ class TrainerJob:
             self.loop.start(self._data_of(batch, test.labels, count_items), loss=self.loss, evaluation=Evaluation())
             if not hasattr(self.model, "generate"):
                 self.loop.started.generation = Generation(self.model, self.loop.worker, for_forward=True)
+            self.state.connect()
             self.peers = Peers(self.loop)
             mean = Mean[self.peers.of_main(mean.name)]
             self._updates = Updates(
                 self.loop, self.loss, self.peers, test, mean, accumulate=self._accumulate, must_split=self._must_split
             )
         self._running.append(self)
+        if self.is_split:
+            self._until_closed.enter_context(self.methods.serving_at_barriers())
+        if self.optimizer in self._trained_in_stages and self.optimizer.state:
+            self.peers.warn_once(
+                "the model was cut anew, so the optimiser's state starts again for any layer that has moved to another "
+                "stage; to keep it, resume from a checkpoint or give --partition"
+            )
 
     def _data_of(self, batch: GlobalBatch, count: Count | None, count_items: Callable[[Any], Any]) -> UserData:
         """Return the example to cut the model on, and real micro-batches of any size to measure it with."""
@@ -159,6 +188,7 @@ class TrainerJob:
         """Make one update, and return the loss of the global batches; the same on all ranks."""
         with self.loss.undoing_records(), self.call():
             update = self._updates.run(step, data, self.gradients)
+        self.is_mid_training = True
         return self._updates.join(step, data, update)
 
     @property
@@ -215,6 +245,30 @@ class TrainerJob:
     def of_main(self, value: Any) -> Any:
         return self.peers.of_main(value)
 
+    # --- between the Trainer's calls
+
+    def note_training(self) -> None:
+        """Record that a training has ended; needs no other rank."""
+        self.is_mid_training = False
+        if self.is_split:
+            self._trained_in_stages.update([self.optimizer, *self.model.modules()])
+
+    def make_whole(self) -> None:
+        """Give every rank the whole model, unless --stay-split is given; if one cannot have it, none does."""
+        if self.state.stays_split:
+            return
+        problem = None
+        if self.is_split:
+            with self.call():
+                self.loop.agree("evaluate or pipe.save")
+                problem = self.state.fetch()
+        if problem is None:
+            self.state.make_whole()
+        else:
+            self.peers.warn_once(
+                f"the model stays split, since {problem}; evaluate, generate on all ranks and save_model still work"
+            )
+
     # --- evaluation
 
     @property
@@ -269,6 +323,7 @@ class TrainerJob:
     def export(self, path: str | os.PathLike[str], *, processing_class: Any = None) -> None:
         with self.call():
             self.loop.export(path, processing_class)
+        self.saving.has_saved = True
 
     def use_snapshots(self, snapshots: Snapshots, output_dir: str) -> None:
         """Find out whether the hosts share `output_dir`; if not, `save` collects its checkpoints on the main rank."""

@@ -1,20 +1,42 @@
-"""The methods of a Trainer's model that run through the stages once it is split: forward, generate, save_pretrained."""
+"""The methods of a Trainer's model once it has been cut into stages: forward, generate and save_pretrained.
+
+                   all stages make the same call     otherwise
+a split model      through the stages                the caller fetches the others' weights, and runs it alone
+a whole model      through the stages                each caller runs it alone, as it does a merged model
+"""
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager
-from functools import partial, wraps
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial, update_wrapper, wraps
+from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from accelerate.utils import convert_to_fp32
+from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
+from typing_extensions import override
 
+from pipeline.api.generation import CalledAlone, fingerprint
+from pipeline.api.hf_trainer.whole.saving import Saving, named_arguments
+from pipeline.api.hf_trainer.whole.state import ModelState
 from pipeline.api.loop_job import LoopJob
-from pipeline.api.own_module import replaced
-from pipeline.core.log import logging_rank
+from pipeline.cluster.script_barriers import before_each_barrier
+from pipeline.core import patches
+from pipeline.core.log import get_logger, logging_rank
+from pipeline.core.trainer_program import is_trainer_program
 from pipeline.errors import UserError
+from pipeline.models.modes import saved_modes
+from pipeline.models.tensor_access import tensors_in
 from pipeline.train.plan import AMP
+
+logger = get_logger(__name__)
+
+Method = Callable[..., Any]
 
 
 class ModelMethods:
@@ -24,12 +46,22 @@ class ModelMethods:
         call: returns the context of a call of the job; see `TrainerJob.call`.
     """
 
-    def __init__(self, loop: LoopJob, call: Callable[[], AbstractContextManager[None]]) -> None:
+    def __init__(
+        self, loop: LoopJob, state: ModelState, saving: Saving, call: Callable[[], AbstractContextManager[None]]
+    ) -> None:
         self._loop = loop
         self._world = loop.world
+        self._state = state
+        self._saving = saving
         self._call = call
         self._methods = ExitStack()  # restores the model's methods
         self._depth = 0  # how many calls are under way
+        self._has_notified = False
+
+    @property
+    def _are_needed(self) -> bool:
+        is_free = self._loop.is_closed and self._state.is_whole
+        return self._loop.is_split and not is_free and not self._depth
 
     @contextmanager
     def originals(self) -> Iterator[None]:
@@ -40,53 +72,202 @@ class ModelMethods:
             yield
         finally:
             self._depth -= 1
-            if not self._depth and self._loop.is_split:
-                methods = {
-                    "forward": self._forward,
-                    "generate": self._generate,
+            if self._are_needed:
+                methods: dict[str, Method] = {
+                    "forward": partial(self._run, "forward"),
+                    "generate": partial(self._run, "generate"),
                     "save_pretrained": self._save_pretrained,
                 }
-                self._methods.enter_context(self._with_methods(methods))
+                self._methods.enter_context(_with_methods(self._loop.model, methods))
 
-    def _with_methods(self, methods: Mapping[str, Any]) -> AbstractContextManager[None]:
-        """Replace those of these methods that the model has; each gets the model's own as its first argument."""
-        replacements: dict[str, Any] = {}
-        for name, method in methods.items():
-            if hasattr(self._loop.model, name):
-                original = getattr(self._loop.model, name)
-                replacements[name] = wraps(original)(partial(method, original))
-        return replaced(self._loop.model, **replacements)
+    def notify(self, text: str) -> None:
+        """Say, once, that the model does not run through the stages, which may be much slower."""
+        if not self._has_notified:
+            self._has_notified = True
+            logger.info(text)
+
+    # --- precision
 
     def evaluating(self) -> AbstractContextManager[None]:
-        """Return the context of an evaluation, in which a whole model also runs in the precision of training."""
-        return self._with_methods({} if self._loop.is_split else {"forward": self._forward})
+        """Return the context of an evaluation, in which a model on one stage also runs in the precision of training."""
+        if self._loop.is_split:
+            return nullcontext()
+        return self.in_training_precision(self._loop.model)
+
+    def in_training_precision(self, model: nn.Module) -> AbstractContextManager[None]:
+        """Return a context in which a model's forward runs under the job's autocast."""
+
+        def forward(original: Method, /, *args: Any, **kwargs: Any) -> Any:
+            with self._autocast():
+                return self._in_float32(original(*args, **kwargs))
+
+        return _with_methods(model, {"forward": forward})
 
     def _autocast(self) -> AbstractContextManager[Any]:
         dtype = AMP[self._loop.settings.amp]
         return torch.autocast(self._world.device.type, dtype=dtype, enabled=dtype is not None)
 
-    def _forward(self, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        with self.originals(), self._autocast():
-            if self._loop.is_split:
-                result = self._loop.started.generation(args, kwargs, join_export=self._join_export, method=forward)
-            else:
-                result = forward(*args, **kwargs)
+    def _in_float32(self, result: Any) -> Any:
         return convert_to_fp32(result) if AMP[self._loop.settings.amp] else result
 
-    def _generate(self, _: object, /, *args: Any, **kwargs: Any) -> Any:
+    # --- forward and generate
+
+    def _run(self, name: str, method: Method, /, *args: Any, **kwargs: Any) -> Any:
+        if not self._are_needed:  # a wrapper of the script's has kept this replacement
+            return method(*args, **kwargs)
         with self.originals(), self._autocast():
-            with self._call():
-                pass  # refuses a job that has ended, and follows the script's changes to the weights
-            with logging_rank(self._world.rank):  # not in that call, since sampling must advance the random generators
-                return self._loop.started.generation(args, kwargs, join_export=self._join_export)
+            if self._state.is_whole:
+                result = self._run_whole(name, method, args, kwargs)
+            else:
+                result = self._run_split(name, method, args, kwargs)
+        return self._in_float32(result) if name == "forward" else result
+
+    def _run_split(self, name: str, method: Method, args: Any, kwargs: Any) -> Any:
+        try:
+            return self._through_stages(name, method, args, kwargs)
+        except CalledAlone as error:
+            refusal = error
+        with self._state.whole_for_lone_call(refusal), _as_in_the_stages(self._loop.model):
+            self.notify(f"rank {self._world.rank} calls the model alone, so it fetches the other stages' weights")
+            return self._alone(method, args, kwargs)
+
+    def _run_whole(self, name: str, method: Method, args: Any, kwargs: Any) -> Any:
+        model = self._loop.model
+        state = self._state
+        may_train = name == "forward" and (torch.is_grad_enabled() or model.training)
+        if may_train and is_trainer_program():
+            self.notify(f"rank {self._world.rank} runs the whole model, since the stages run it only for inference")
+            return self._alone(method, args, kwargs)
+        if not state.is_as_cut:
+            self.notify(f"rank {self._world.rank} runs the whole model, which has other parameters than the stages")
+            return self._alone(method, args, kwargs)
+        if not state.all_stages_call(f"{name} {fingerprint(args, kwargs)}"):
+            self.notify(
+                f"rank {self._world.rank} runs the whole model, since not all stages make this call with the same "
+                "arguments and weights"
+            )
+            with _as_in_the_stages(model):
+                return self._alone(method, args, kwargs)
+        state.split()
+        try:
+            return self._through_stages(name, method, args, kwargs)
+        finally:
+            state.undo_split()
+
+    def _through_stages(self, name: str, method: Method, args: Any, kwargs: Any) -> Any:
+        generation = self._loop.started.generation
+        if name == "forward":
+            return generation(args, kwargs, join_export=self._join_export, method=method)
+        with self._call():
+            pass  # refuses a job that has ended, and follows the script's changes to the weights
+        with logging_rank(self._world.rank):  # not in that call, since sampling must advance the random generators
+            return generation(args, kwargs, join_export=self._join_export)
 
     def _join_export(self) -> None:
         with self._call():
             self._loop.join_export()
 
-    def _save_pretrained(self, _: object, /, save_directory: Any, is_main_process: bool = True, **options: Any) -> None:
+    def _alone(self, method: Method, args: Any, kwargs: Any) -> Any:
+        """Call a method of the whole model on that model's device, and return the result on the inputs' device."""
+        device = next(self._loop.model.parameters()).device
+        inputs = tensors_in((args, kwargs))
+        if all(tensor.device == device for tensor in inputs):
+            return method(*args, **kwargs)
+        args, kwargs = tree_map_only(Tensor, lambda tensor: tensor.to(device), (args, kwargs))
+        return tree_map_only(Tensor, lambda tensor: tensor.to(inputs[0].device), method(*args, **kwargs))
+
+    # --- saving
+
+    def _save_pretrained(self, save: Method, /, *args: Any, **kwargs: Any) -> None:
+        options = named_arguments(save, args, kwargs)
+        directory = options.pop("save_directory")
+        options.pop("is_main_process", None)
         given = [name for name, value in options.items() if value is not None and name != "safe_serialization"]
-        if given:
-            raise UserError(f"save_pretrained({given[0]}=) of a model that is split into stages; leave it out")
-        with self._call():
-            self._loop.export(save_directory, processing_class=False)
+        if not self._state.is_whole:
+            if given:
+                raise UserError(f"save_pretrained({given[0]}=) of a model that is split into stages; leave it out")
+            with self._call():
+                self._loop.export(directory, processing_class=False)
+            self._saving.has_saved = True
+        elif given or options.get("safe_serialization") is False:
+            self._saving.save_pretrained(self._loop.model, save, *args, **kwargs)
+        else:  # the same files as while it is split
+            self._saving.export(self._loop.model, Path(directory))
+
+    # --- the script's barriers
+
+    @contextmanager
+    def serving_at_barriers(self) -> Iterator[None]:
+        """Keep a rank from waiting at a barrier for one that waits for it, in a lone call of the model."""
+        stock = patches.SCRIPT_BARRIER.original(dist, "barrier")
+
+        @wraps(stock)
+        def barrier(group: Any = None, *more: Any, **named: Any) -> Any:
+            # In an elastic job the group is one pipeline's, and a pipeline of one stage has none.
+            all_have_a_group = not self._loop.worker.collectives.is_elastic or min(self._world.placement.depths) > 1
+            if group in (None, dist.group.WORLD) and all_have_a_group:
+                self._before_barrier()
+            return stock(group, *more, **named)
+
+        with patches.SCRIPT_BARRIER.applied(dist, barrier=barrier), before_each_barrier(self._before_barrier):
+            yield
+
+    def _before_barrier(self) -> None:
+        if self._depth or not self._loop.is_running:
+            return
+        if self._state.is_whole:
+            self._state.stop_being_awaited()
+        else:
+            with self._call():
+                self._loop.agree("barrier")
+
+
+@contextmanager
+def _as_in_the_stages(model: nn.Module) -> Iterator[None]:
+    """Run the body in evaluation mode and without gradients, so that a result does not depend on who calls."""
+    restore_modes = saved_modes(model)
+    model.eval()
+    try:
+        with torch.no_grad():
+            yield
+    finally:
+        restore_modes()
+
+
+@contextmanager
+def _with_methods(model: nn.Module, methods: Mapping[str, Method]) -> Iterator[None]:
+    """Replace those of these methods that the model has; each gets the model's own as its first argument.
+
+    A method that the script assigns meanwhile stays, such as the forward that TRL's next trainer gives the model.
+    """
+    replacements = {}
+    for name, method in methods.items():
+        if hasattr(model, name):
+            replacements[name] = _Replacement(method, getattr(model, name))
+    assigned = {}
+    try:
+        with patches.MODEL_METHODS.applied(model, **replacements):
+            try:
+                yield
+            finally:
+                for name, replacement in replacements.items():
+                    if vars(model).setdefault(name, replacement) is not replacement:
+                        assigned[name] = vars(model)[name]
+    finally:
+        patches.MODEL_METHODS.set(model, **assigned)
+
+
+class _Replacement:
+    """A method's replacement, which a copy or a pickle of the model does not get."""
+
+    def __init__(self, function: Method, original: Method) -> None:
+        update_wrapper(self, original)
+        self._function = function
+        self._original = original
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self._function(self._original, *args, **kwargs)
+
+    @override
+    def __reduce__(self) -> tuple[Any, ...]:
+        return operator.getitem, ([self._original], 0)  # the original, by a function that loads without heturun

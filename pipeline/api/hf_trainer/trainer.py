@@ -7,6 +7,7 @@ and `transformers.Trainer`, so overrides that call `super()` reach it. Its own o
     training.py       the updates, and what the ranks agree on after each
     evaluation.py     `evaluate` and `predict`
     checkpoints.py    saving, resuming and snapshots
+    whole/mixin.py    the whole model between these calls
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import transformers
 from pipeline.api.hf_trainer import checks
 from pipeline.api.hf_trainer.identity import describe_trainer
 from pipeline.api.hf_trainer.loss import TrainerLoss
-from pipeline.api.hf_trainer.training import TrainingMixin
+from pipeline.api.hf_trainer.whole.mixin import WholeModelMixin
 from pipeline.api.job import report_uncaught_errors
 from pipeline.api.options import resolve_options
 from pipeline.errors import UserError
@@ -29,7 +30,7 @@ from pipeline.replan.job_identity import identify_trainer
 T = TypeVar("T", bound=type)
 
 
-class Trainer(TrainingMixin):
+class Trainer(WholeModelMixin):
     """`transformers.Trainer` on the stages and pipelines of a heturun job, or in one process. All ranks use it alike.
 
     `per_device_train_batch_size` is the batch size of a pipeline.

@@ -107,7 +107,6 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
             result = super().train(self._checkpoint_to_resume(resume_from_checkpoint), *more, **named)
             if self._is_started:
                 self._running.synchronise()
-                self._finish_snapshots()
         return result
 
     @contextmanager

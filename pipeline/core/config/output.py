@@ -39,6 +39,7 @@ class CheckpointConfig(Config):
     keep: int = flag(3, "number of checkpoints to keep", metavar="K", ge=1)
     keep_every: int = flag(0, "also keep every Nth checkpoint for good; 0: none", metavar="N", ge=0)
     self_contained: bool = flag(False, "store and send frozen weights even though --init has them")
+    stay_split: bool = flag(False, "leave a Trainer's model split after train(), so that no weights are sent")
     checkpoint_errors: str = flag(
         "warn",
         "if a checkpoint cannot be written: warn and retry at the next sync point, or stop",

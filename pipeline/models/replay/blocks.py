@@ -29,7 +29,7 @@ from pipeline.models.replay.meta import Stored
 from pipeline.models.replay.outputs import active_recorder, with_recording
 from pipeline.models.replay.plan import EXTRA_STATE, Plan
 from pipeline.models.replay.redirect import GpuRedirect
-from pipeline.models.replay.released import Released, give_value, release
+from pipeline.models.replay.released import Released, give_value, release, release_other_stages
 from pipeline.models.replay.run import Run, count_tokens, outputs_of, run_trial, run_whole
 from pipeline.models.replay.shell import ModuleTree, Shell
 from pipeline.models.replay.trial import CPU, Conditions, trial_of, without_collectives
@@ -194,12 +194,14 @@ class Instance(ModuleTree):
         self.device, done = device, self.identities(self._built)
         vars(self.recipe).pop("_inspected", None)
         self.recipe.stored = {} if self.recipe.in_place else self.recipe.stored  # the model has them now
+        locations = []
         for block in sorted(set(range(len(stages))) - self._built):
             for name in self.names(block):
                 home = self.homes.get(name)
                 if home is not None and home.tensor is not None and home.identity not in done:
                     done.add(home.identity)
-                    release(home.tensor, f"{name} is on stage {stages[block]}", device)
+                    locations.append((home.tensor, f"{name} is on stage {stages[block]}"))
+        release_other_stages(locations, device)
         free_scales(self.model)
         own = tuple(f"{path}." for block in self._built for path in self.plan.contents[block].units)
         counters = {name: tensor for name, tensor in held_tensors(self.model) if name in self.plan.counters}

@@ -8,7 +8,8 @@ change in place does nothing, since the script makes the same change on the stag
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any
@@ -35,6 +36,7 @@ from pipeline.models.tensor_subclasses import SKELETON, inner_tensors, is_wrappe
 FORWARD_DEVICE: ContextVar[torch.device | None] = ContextVar("forward_device", default=None)
 # What loops over all parameters ask at every step, and the meta tensor itself answers.
 _PLAIN_QUERIES = frozenset({"grad", "requires_grad", "shape", "dtype", "numel", "is_floating_point"})
+_KEEPER: ContextVar[Callable[[Sequence[Tensor]], None] | None] = ContextVar("keeper", default=None)
 _MEMORY = frozenset({"data_ptr", "storage", "untyped_storage", "_typed_storage", "share_memory_", "pin_memory"})
 
 
@@ -97,6 +99,25 @@ def release(tensor: Tensor, location: str, stage_device: torch.device | None = N
         tensor.__class__ = ReleasedParameter if isinstance(tensor, nn.Parameter) else Released
     vars(tensor).update(_location=location, _stage_device=stage_device)
     return tensor
+
+
+def release_other_stages(locations: Sequence[tuple[Tensor, str]], stage_device: torch.device) -> None:
+    """Release these tensors when a stage is built; see `before_release`."""
+    keep = _KEEPER.get()
+    if keep is not None:
+        keep([tensor for tensor, _ in locations])
+    for tensor, location in locations:
+        release(tensor, location, stage_device)
+
+
+@contextmanager
+def before_release(keep: Callable[[Sequence[Tensor]], None]) -> Iterator[None]:
+    """Call `keep` with the other stages' tensors while they still have values, if a stage is built in the body."""
+    token = _KEEPER.set(keep)
+    try:
+        yield
+    finally:
+        _KEEPER.reset(token)
 
 
 def give_value(tensor: Tensor, value: Tensor) -> None:

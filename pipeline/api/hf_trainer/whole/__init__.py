@@ -1,0 +1,13 @@
+"""Between a Trainer's calls, its model is whole on every rank, and the job stays open.
+
+train, evaluate   each rank holds its stage; the other stages' tensors are released
+in between        they have their values again, in mapped files
+
+mixin.py            the overrides that split the model for a call and make it whole afterwards
+state.py            which of the two it is, and whether the script has changed it
+foreign_weights.py  the other stages' values: kept from the split, read from --init, or fetched
+checksums.py        what tells changed tensors from unchanged ones
+call_vote.py        whether all stages call the model, so that it can run through them
+saving.py           saving and uploading, on any of the ranks
+rescue.py           saving before a refusal ends the script
+"""

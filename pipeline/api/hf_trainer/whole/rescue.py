@@ -1,0 +1,85 @@
+"""Save the weights of a finished training before a refusal ends the script that has not saved them."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+from transformers.utils import SAFE_WEIGHTS_NAME
+
+from pipeline.api.final_weights import is_peft_model
+from pipeline.api.hf_trainer.job import TrainerJob
+from pipeline.cluster.exit_handler import before_refusal
+from pipeline.core.io.atomic_write import first_line
+from pipeline.core.trainer_program import is_trainer_program
+from pipeline.errors import UserError
+
+DIRECTORY = "_rescued"  # in `output_dir`; Trainer uploads nothing whose name starts with an underscore
+
+
+class Rescue:
+    """The weights of one training. It keeps neither the model nor the job alive, whose memory the next may need."""
+
+    def __init__(self, job: TrainerJob, output_dir: str) -> None:
+        self._model = weakref.ref(job.model)
+        self._saving = job.saving
+        self._path = Path(output_dir, DIRECTORY)
+        if not hasattr(job.model, "save_pretrained"):
+            self._path /= SAFE_WEIGHTS_NAME
+        self._has_launcher = job.world.launcher != "nobody"
+        self._note: str | None = None
+
+    def arm(self) -> None:
+        """Make a `UserError` that the script does not catch call `save`, in place of an earlier training's."""
+        if self._has_launcher or is_trainer_program():
+            before_refusal(self.save)
+        elif sys.excepthook is sys.__excepthook__ or isinstance(sys.excepthook, _ExceptHook):
+            sys.excepthook = _ExceptHook(self.save)
+
+    def save(self) -> str | None:
+        """Write the weights unless they are saved, on any of the ranks; return a clause that says where they are."""
+        model = self._model()
+        if self._note is not None or self._saving.has_saved or model is None:
+            return self._note
+        splitter = None
+        if any(parameter.is_meta for parameter in model.parameters()):
+            splitter = TrainerJob.running()
+        if splitter is not None and splitter.is_mid_training:
+            return None  # the next training has changed them, and other ranks may be in a step
+        try:
+            if splitter is not None:
+                splitter.export(self._path, processing_class=False)
+            else:
+                self._saving.export(_with_the_training(model), self._path)
+            self._note = f"the trained weights are saved in {self._path}"
+        except Exception as error:  # the refusal itself must still be reported
+            self._note = f"the trained weights could not be saved in {self._path} ({first_line(error)})"
+        return self._note
+
+
+def _with_the_training(model: Any) -> Any:
+    """Return the model, or the base of a peft model whose adapters have been merged into that and removed."""
+    if not is_peft_model(model) or model.active_peft_config.is_prompt_learning:
+        return model
+    from peft.tuners.tuners_utils import BaseTunerLayer
+
+    if any(isinstance(module, BaseTunerLayer) for module in model.modules()):
+        return model
+    return model.get_base_model()
+
+
+class _ExceptHook:
+    """Adds the rescue to Python's own report, in a script that runs without a launcher."""
+
+    def __init__(self, save: Callable[[], str | None]) -> None:
+        self._save = save
+
+    def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        note = self._save() if isinstance(error, UserError) else None
+        if note is not None:
+            error.args = (f"{error}; {note}",)
+        sys.__excepthook__(kind, error, trace)

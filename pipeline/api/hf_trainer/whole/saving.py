@@ -1,0 +1,282 @@
+"""Saving and uploading a whole model, on all ranks or on any of them.
+
+transformers writes on rank 0 only, and another rank would then load files that are not there. Nor can that rank simply
+wait: the main rank may save elsewhere, or not at all. So the main rank says what it saves:
+
+    main rank      "begun" ── write ── "done"
+    other ranks    wait briefly for "begun", then for "done"; write as well if either is missing, or the files are
+
+No write is a collective, so a barrier or an exit may follow it. Files get their names only when they are complete.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import inspect
+import json
+import os
+import re
+import shutil
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial, wraps
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import transformers
+from huggingface_hub import CommitInfo
+from torch import nn
+from transformers.utils.hub import PushToHubMixin
+
+from pipeline.api.export import saving_on_this_rank
+from pipeline.api.own_module import replaced
+from pipeline.api.result import Result
+from pipeline.cluster.progress import SharedValues, StoreValues
+from pipeline.cluster.world import World
+from pipeline.core import patches
+from pipeline.settings import Settings
+
+SAVE_PATIENCE_S = 2.0  # for the main rank to begin the same save
+UPLOAD_PATIENCE_S = 30.0  # longer, since two uploads to one repository may conflict
+WRITE_TIMEOUT_S = 6 * 3600.0  # for it to finish either; an elastic job, which may have lost it, waits for --timeout
+_POLL_S = 0.02
+_SHARD = re.compile(r"(?P<stem>.+?)(?P<number>-\d{5}-of-\d{5})?\.(safetensors|bin)")
+_CARD = "README.md"
+
+
+class Saving:
+    """One rank's saves between the calls of a Trainer.
+
+    Attributes:
+        has_saved: whether a model has been saved since the last training, as far as this rank knows.
+    """
+
+    def __init__(self, world: World, settings: Settings) -> None:
+        self._world = world
+        self._settings = settings
+        self._is_main = False
+        self._job_token = ""
+        self._period = 0
+        self._write_timeout_s = world.timeout_s if settings.elastic else WRITE_TIMEOUT_S
+        self._counts = Counter[str]()  # how often this rank has made each save
+        self._is_writing = False
+        self.has_saved = False
+
+    def begin_period(self, job_token: str, *, is_main: bool) -> None:
+        """Forget the earlier saves, which may have had other weights. All ranks call it after a call of the Trainer."""
+        self._job_token = job_token
+        self._is_main = is_main
+        self._period += 1
+        self._counts.clear()
+
+    # --- what scripts call
+
+    @contextmanager
+    def for_all_models(self) -> Iterator[None]:
+        """Take over the libraries' methods in the body, for merged, copied and reloaded models too."""
+        replacements: list[tuple[type, str, Callable[..., Any]]] = [
+            (transformers.PreTrainedModel, "save_pretrained", self.save_pretrained),
+            (PushToHubMixin, "push_to_hub", self._push_to_hub),
+        ]
+        if "peft" in sys.modules:
+            replacements.append((sys.modules["peft"].PeftModel, "save_pretrained", self.save_pretrained))
+        with ExitStack() as stack:
+            for owner, name, replacement in replacements:
+                method = _as_method(replacement, patches.SAVING.original(owner, name))
+                stack.enter_context(patches.SAVING.applied(owner, **{name: method}))
+            yield
+
+    def export(self, model: nn.Module, path: Path, *, more_files: Callable[[], None] | None = None) -> None:
+        """Write a model as `Result.export` does.
+
+        Args:
+            more_files: writes the rest of a Trainer's directory, which only the main rank's host needs.
+        """
+
+        def write() -> None:
+            Result(settings=self._settings, _weights={}, _model=model).export(path, processing_class=False)
+            if more_files is not None:
+                more_files()
+
+        directory = path.parent if path.suffix == ".safetensors" else path
+        self._save(directory.expanduser(), f"export {path.name}", write, on_every_host=more_files is None)
+
+    def save_pretrained(self, model: nn.Module, stock: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
+        """Stand in for `stock`, which is a model's `save_pretrained`."""
+        options = named_arguments(stock, args, kwargs)
+        directory = Path(options.pop("save_directory"))
+        if self._is_writing or directory.is_file():  # the libraries have their own answers to a file
+            with saving_on_this_rank(model):
+                stock(*args, **kwargs)
+            return
+        may_write = options.pop("is_main_process", True)
+        plain_options = {name: value for name, value in options.items() if isinstance(value, str | int | list)}
+        if not self._is_main:
+            options.pop("push_to_hub", None)
+
+        def write() -> None:
+            if not may_write:
+                return
+            with saving_on_this_rank(model):
+                if options.get("push_to_hub"):  # in place, so that the files stay if the upload fails
+                    stock(str(directory), **options)
+                else:
+                    with _staging_for(directory) as staging:
+                        stock(staging, **options)
+
+        self._save(directory, f"{type(model).__name__} {plain_options}", write, on_every_host=True)
+
+    def _push_to_hub(self, owner: Any, stock: Callable[..., Any], /, repo_id: str, *args: Any, **kwargs: Any) -> Any:
+        """Upload once for all ranks that call it, and return the commit on each."""
+        key = self._next_key(f"upload {type(owner).__name__} {repo_id} {kwargs.get('revision')}")
+        fields = None
+        if not self._is_main and self._read(f"{key}/begun", UPLOAD_PATIENCE_S):
+            fields = self._read(f"{key}/done", self._write_timeout_s)
+            if fields is not None:
+                return CommitInfo(**fields)
+        self._announce(f"{key}/begun", True)
+        try:
+            with replaced(self, _is_writing=True):
+                commit = stock(repo_id, *args, **kwargs)
+            if isinstance(commit, CommitInfo):
+                names = inspect.signature(commit.__init__).parameters  # type: ignore[misc]
+                fields = {name: getattr(commit, name) for name in names}
+            return commit
+        finally:
+            self._announce(f"{key}/done", fields)
+
+    # --- who writes
+
+    def _save(self, directory: Path, what: str, write: Callable[[], None], *, on_every_host: bool) -> None:
+        if self._is_writing:  # into the private directory of an upload
+            write()
+            return
+        key = self._next_key(f"{what} {os.path.normpath(directory)}")
+        with replaced(self, _is_writing=True):
+            if self._is_main:
+                self._write_as_main(key, directory, write)
+            else:
+                self._write_unless_main_does(key, directory, write, on_every_host=on_every_host)
+        self.has_saved = True
+
+    def _write_as_main(self, key: str, directory: Path, write: Callable[[], None]) -> None:
+        newest = None
+        self._announce(f"{key}/begun", True)
+        try:
+            with _locked(directory):
+                write()
+                newest = _newest_file(directory)
+        finally:
+            self._announce(f"{key}/done", newest)
+
+    def _write_unless_main_does(
+        self, key: str, directory: Path, write: Callable[[], None], *, on_every_host: bool
+    ) -> None:
+        if not self._read(f"{key}/begun", SAVE_PATIENCE_S):
+            with _locked(directory):
+                if not self._read(f"{key}/begun", 0.0):  # if the main rank comes now, its files replace these
+                    write()
+                    return
+        newest = self._read(f"{key}/done", self._write_timeout_s)
+        if newest is None or (on_every_host and not _has_file(directory, *newest)):
+            with _locked(directory):
+                write()
+
+    def _next_key(self, description: str) -> str:
+        self._counts[description] += 1
+        digest = hashlib.sha256(os.fsencode(description)).hexdigest()[:16]  # the options may include a token
+        return f"saving/{self._job_token}/{self._period}/{digest}/{self._counts[description]}"
+
+    def _shared_values(self) -> SharedValues | None:
+        if isinstance(self._world.control, SharedValues):
+            return self._world.control
+        if self._world.store is not None:
+            return StoreValues(self._world.store)
+        return None
+
+    def _announce(self, key: str, value: Any) -> None:
+        values = self._shared_values()
+        if self._is_main and values is not None:
+            with suppress(OSError, RuntimeError):  # the other ranks then write for themselves
+                values.publish(key, json.dumps(value))
+
+    def _read(self, key: str, timeout_s: float) -> Any:
+        """Return what the main rank announces within this time, or None."""
+        values = self._shared_values()
+        deadline = time.monotonic() + timeout_s
+        with suppress(OSError, RuntimeError):  # as in `_announce`
+            while values is not None:
+                (text,) = values.peek([key])
+                if text:
+                    return json.loads(text)
+                if time.monotonic() >= deadline:
+                    break
+                time.sleep(_POLL_S)
+        return None
+
+
+def named_arguments(save: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:
+    """Return the arguments of a `save_pretrained` by name. An override may have another name for the directory."""
+    names = ["save_directory", *list(inspect.signature(save).parameters)[1:]]
+    return dict(zip(names, args, strict=False)) | dict(kwargs)
+
+
+def _as_method(replacement: Callable[..., Any], stock: Any) -> Callable[..., Any]:
+    @wraps(stock)
+    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return replacement(self, partial(stock, self), *args, **kwargs)
+
+    return method
+
+
+@contextmanager
+def _locked(directory: Path) -> Iterator[None]:
+    """Let a host's ranks write to a directory in turn. The lock ends with its holder, also after a kill."""
+    with ExitStack() as stack:
+        with suppress(OSError):  # the write reports a bad path, and is safe on a file system without locks
+            directory.mkdir(parents=True, exist_ok=True)
+            descriptor = os.open(directory, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+
+
+@contextmanager
+def _staging_for(directory: Path) -> Iterator[str]:
+    """Yield a temporary directory, whose files then have the effect of a `save_pretrained` to `directory`."""
+    with TemporaryDirectory(dir=directory, prefix=".saving-") as staging:
+        with suppress(FileNotFoundError):
+            shutil.copy2(directory / _CARD, staging)  # peft updates the model card that it finds
+        yield staging
+        _move_files(Path(staging), directory)
+
+
+def _move_files(source: Path, target: Path) -> None:
+    """Move all files, and remove the shards of an earlier save of the same weights, as transformers does."""
+    names = {str(path.relative_to(source)) for path in source.rglob("*") if path.is_file()}
+    for name in sorted(names):
+        (target / name).parent.mkdir(parents=True, exist_ok=True)
+        (source / name).replace(target / name)
+    stems = {match["stem"] for match in map(_SHARD.fullmatch, names) if match}
+    for path in target.iterdir():
+        match = _SHARD.fullmatch(path.name)
+        if match and match["number"] and match["stem"] in stems and path.name not in names:
+            path.unlink(missing_ok=True)
+
+
+def _newest_file(directory: Path) -> tuple[int, str] | None:
+    """Return the time and the name of the file by which another rank can tell whether it shares the directory."""
+    with suppress(OSError):
+        return max(((path.stat().st_mtime_ns, path.name) for path in directory.iterdir()), default=None)
+    return None
+
+
+def _has_file(directory: Path, written_ns: int, name: str) -> bool:
+    with suppress(OSError):
+        return (directory / name).stat().st_mtime_ns >= written_ns
+    return False

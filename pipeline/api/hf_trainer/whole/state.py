@@ -1,0 +1,220 @@
+"""Whether a job's model is whole or split on this rank, and the changes from one to the other."""
+
+from __future__ import annotations
+
+import json
+import secrets
+import zlib
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import partial
+from itertools import islice
+from typing import Annotated, Any, NamedTuple
+
+import torch
+from torch import nn
+
+from pipeline.api.generation import MIN_PATIENCE_S, main_stage, patience_s
+from pipeline.api.hf_trainer.whole.call_vote import CallVote
+from pipeline.api.hf_trainer.whole.checksums import Checksums
+from pipeline.api.hf_trainer.whole.foreign_weights import ForeignWeights
+from pipeline.api.loop_job import LoopJob
+from pipeline.cluster.exit_handler import is_secondary
+from pipeline.core.agreement import Fold
+from pipeline.core.io.atomic_write import first_line
+from pipeline.errors import UserError
+from pipeline.models.offloading import offload_layers, stop_offloading
+from pipeline.models.quantised import move_attached
+from pipeline.models.replay.released import before_release, give_value
+from pipeline.models.replay.units import named_state
+from pipeline.models.tensor_subclasses import flattened
+from pipeline.replicas.collectives import Problem
+from pipeline.replicas.sync_driver import DEFERRED_ERRORS
+
+
+class _Start(NamedTuple):
+    stays_split: Annotated[bool, Fold.ANY]  # under --replan, each host has its own command
+    job_token: Annotated[str, Fold.FIRST]
+
+
+class ScriptChanges(NamedTuple):
+    """What the script has done to a whole model. A value is None if the ranks differ in it.
+
+    Attributes:
+        is_as_cut: whether the model has the parameters that the stages were built on, which a merged one has not.
+        parameters: for each pipeline, a digest of the names of the parameters that have new values.
+        values: for each pipeline, a digest of all new values.
+    """
+
+    is_as_cut: Annotated[bool | None, Fold.SAME]
+    parameters: Annotated[dict[int, int | None], Fold.SAME]
+    values: Annotated[dict[int, int | None], Fold.SAME]
+
+
+class ModelState:
+    """Makes a job's model whole, and splits it again. With one stage in every pipeline, there is little to do.
+
+    Attributes:
+        stays_split: whether --stay-split applies.
+        is_training: whether the model is split for training, rather than for an evaluation. The Trainer sets it.
+        job_token: a random name that all ranks have for this job, once it has started.
+    """
+
+    def __init__(self, loop: LoopJob) -> None:
+        self._loop = loop
+        self._model = loop.model
+        self._world = loop.world
+        self._checksums = Checksums()
+        self._foreign = ForeignWeights(loop, self._checksums)
+        self.stays_split = loop.settings.stay_split
+        self.is_training = False
+        self.job_token = ""
+        self._structure: list[Any] = []  # both as they were when the model last became whole
+        self._baseline: dict[str, int] = {}
+        self._vote: CallVote
+
+    @property
+    def is_whole(self) -> bool:
+        return self._loop.script_has_model
+
+    # --- the start
+
+    def cutting(self) -> AbstractContextManager[None]:
+        """Return the context in which the job cuts the model."""
+        if self.stays_split:
+            return nullcontext()
+        return before_release(partial(self._foreign.keep, with_trained=not self.is_training))
+
+    def connect(self) -> None:
+        """Prepare for the script's calls of the model; all ranks call it, once the job has started."""
+        world = self._world
+        worker = self._loop.worker
+        start = worker.collectives.agree(_Start(self.stays_split, secrets.token_hex(8)))
+        self.stays_split = start.stays_split and self._loop.is_split
+        self.job_token = start.job_token
+        if not self.stays_split:
+            self._loop.started.generation.serve_lone_call = partial(self._foreign.fetch, receives=False)
+        self._vote = CallVote(
+            partial(world.store_of_pipeline, "calls"),
+            world.stage,
+            world.num_stages,
+            patience_s=patience_s(worker),
+            later_patience_s=0.0 if world.stage == main_stage(world) else min(MIN_PATIENCE_S, world.timeout_s),
+        )
+
+    # --- from split to whole
+
+    def fetch(self) -> str | None:
+        """Get the other stages' weights on all ranks, or return why one cannot. All call it, in a call of the job."""
+        try:
+            problem = Problem(self._foreign.fetch())
+            return self._loop.worker.collectives.agree(problem, patient=True, if_cut_off=problem).text
+        except (RuntimeError, *DEFERRED_ERRORS) as error:
+            if not (is_secondary(error) or isinstance(error, DEFERRED_ERRORS)):
+                raise
+            return f"another rank has gone away or is too slow ({first_line(error)})"
+
+    def make_whole(self) -> None:
+        """Hand the model to the script, after `fetch` has succeeded."""
+        self.undo_split()
+        if self._loop.is_split:
+            self._structure = _structure_of(self._model)
+            self._baseline = self._present_checksums()
+
+    def undo_split(self) -> None:
+        """Make the model whole with the values that this rank has; right only if the stages have changed none."""
+        self._show()
+        self._loop.script_has_model = True
+
+    def _show(self) -> None:
+        self._foreign.show()
+        if self._world.device.type == "cuda" and self._world.num_stages > 1:
+            with suppress(torch.OutOfMemoryError):  # the script can still merge and save
+                self._move_outer_tensors()
+            offload_layers(self._model)
+
+    def _move_outer_tensors(self) -> None:
+        """Move to the GPU the tensors that are read outside a layer, and the one that decides `model.device`."""
+        state = dict(named_state(self._model))
+        tensors: list[torch.Tensor] = list(islice(self._model.parameters(), 1))
+        for block in self._loop.started.cut.recipe.plan.contents:
+            tensors.extend(state[name] for name in block.tensors if name in state)
+        for tensor in tensors:
+            if tensor.is_cpu:
+                give_value(tensor, tensor.data.to(self._world.device))
+        move_attached(self._model)
+
+    @contextmanager
+    def whole_for_lone_call(self, refusal: UserError) -> Iterator[None]:
+        """Make a split model whole in the body, on a stage whose call the others have answered with `serve_lone_call`.
+
+        Raises:
+            UserError: `refusal`, if that cannot be done.
+        """
+        if self.stays_split:
+            raise refusal
+        problem = self._foreign.fetch()
+        if problem is not None:
+            raise UserError(f"{refusal}; it cannot run alone, since {problem}") from None
+        self._show()
+        try:
+            yield
+        finally:
+            stop_offloading(self._model)
+            self._foreign.hide_in_files(with_trained=True)  # for the next call, if no update comes first
+
+    # --- from whole to split
+
+    def split(self, *, for_training: bool = False) -> None:
+        """Take the model back from the script; needs no other rank."""
+        self._loop.script_has_model = False
+        stop_offloading(self._model)
+        if for_training:
+            self._foreign.hide_in_files(with_trained=False)
+        else:
+            self._foreign.hide()
+
+    @property
+    def is_as_cut(self) -> bool:
+        """Whether the whole model has the parameters that the stages were built on."""
+        return _structure_of(self._model) == self._structure
+
+    def compare_changes(self) -> ScriptChanges:
+        """Return what the ranks' scripts have done to the whole model. All call it, in a call of the job."""
+        is_as_cut = self.is_as_cut
+        changes = self._changes() if is_as_cut else {}
+        parameter_names = flattened(dict(self._model.named_parameters())).keys()
+        pipeline = self._world.pipeline
+        local_changes = ScriptChanges(
+            is_as_cut,
+            parameters={pipeline: _digest(sorted(changes.keys() & parameter_names))},
+            values={pipeline: _digest(changes)},
+        )
+        return self._loop.worker.collectives.agree(local_changes, patient=True)
+
+    def all_stages_call(self, call: str) -> bool:
+        """Return whether all stages of the pipeline make this call of the whole model, and have the same weights."""
+        return self._vote.all_call(f"{call} {_digest(self._changes())}")
+
+    def stop_being_awaited(self) -> None:
+        """Tell any stage in `all_stages_call` that this one goes on to something else, which all of them will do."""
+        if self.is_whole and not self._loop.is_closed:
+            self._vote.end_period()
+
+    def _present_checksums(self) -> dict[str, int]:
+        if self._world.num_stages == 1:  # there is no other stage to compare them with
+            return {}
+        return self._checksums.of(flattened(dict(named_state(self._model))))
+
+    def _changes(self) -> dict[str, int]:
+        """Return the checksums of the tensors that have changed since the model became whole."""
+        checksums = self._present_checksums()
+        return {name: checksum for name, checksum in checksums.items() if checksum != self._baseline.get(name)}
+
+
+def _structure_of(model: nn.Module) -> list[Any]:
+    return [(name, id(weight), weight.shape, weight.dtype) for name, weight in model.named_parameters()]
+
+
+def _digest(value: Any) -> int:
+    return zlib.crc32(json.dumps(value, sort_keys=True).encode())
