@@ -178,7 +178,7 @@ class LocalSGD(torch.optim.Optimizer):
             PeerLost: a process of the group did not take part in the average.
         """
         if self._outer and not self._anchors:
-            self._anchors = self._snapshot()
+            self._anchors = self._read_weights()
             self._velocities = [torch.zeros_like(anchor) for anchor in self._anchors]
         loss = self._local_step(closure)
         self.step_counter += 1
@@ -273,7 +273,7 @@ class LocalSGD(torch.optim.Optimizer):
         if self._outer and sync_kind != "host":
             if self.step_counter > self.initial_steps:
                 self._step_outer(self._outer)
-            self._anchors = self._snapshot()
+            self._anchors = self._read_weights()
         if self._momentum == "reset":
             reset((parameter, self.local_optimizer.state.get(parameter, {})) for parameter in self._shared())
 
@@ -307,7 +307,7 @@ class LocalSGD(torch.optim.Optimizer):
         """Return the parameters that are averaged, in param-group order."""
         return _parameters(self.param_groups, shared=True)
 
-    def _snapshot(self) -> list[Tensor]:
+    def _read_weights(self) -> list[Tensor]:
         return [parameter.detach().clone() for parameter in self._shared()]
 
     def _device(self) -> torch.device:

@@ -204,6 +204,7 @@ OLD_NAMES: dict[str, dict[str, str]] = {
     "pipeline.transport": {"Who": "WorkerId"},
     "pipeline.train.loop.fit_loop": {"Trainer": "FitLoop"},
     "pipeline.train.loop.stepped": {"SteppedTrainer": "SteppedWorker"},
+    "pipeline.coordination.rpc.messages": {"MembershipSnapshot": "CurrentMembership"},
     "pipeline.models.python_state": {"Snapshot": "PythonState"},
     "pipeline.checkpointing.background": {"Snapshot": "StagingBuffers"},
     "pipeline.cluster.snapshots.store": {"Attempt": "SnapshotOrders"},

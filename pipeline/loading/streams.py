@@ -244,7 +244,7 @@ class StreamReader:
     def _take(self) -> Any:
         assert self._iterator is not None
         with seeded_for_sample(self._seed, TRAIN, (self._epoch, self._next)):
-            return _snapshot(next(self._iterator, _END))
+            return _copy_of(next(self._iterator, _END))
 
 
 def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
@@ -256,7 +256,7 @@ def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
     samples, total = list[Any](), 0
     with seeded_for_sample(seed, VALIDATION, 0):
         for sample in stream:
-            samples.append(_snapshot(sample))
+            samples.append(_copy_of(sample))
             total += _size_bytes(sample)
             if total > VALIDATION_BYTES:
                 raise UserError(
@@ -266,14 +266,14 @@ def validation_samples(stream: Iterable[Any], seed: int) -> list[Any]:
     return samples
 
 
-def _snapshot(sample: Any) -> Any:
+def _copy_of(sample: Any) -> Any:
     """Copy a sample's tensors and containers: a stream may fill the same buffer again, or yield views of large ones."""
     if isinstance(sample, Tensor):
         return sample.clone()
     if type(sample) is dict:
-        return {key: _snapshot(value) for key, value in sample.items()}
+        return {key: _copy_of(value) for key, value in sample.items()}
     if type(sample) is tuple:
-        return tuple(map(_snapshot, sample))
+        return tuple(map(_copy_of, sample))
     return sample.copy() if isinstance(sample, list | np.ndarray) else sample
 
 

@@ -162,7 +162,7 @@ class Mixer:
 
     def _run_inline(self, generator: Callable[[Tensor], CommGenerator[Tensor]]) -> None:
         """Run a communication generator inline and adopt its result."""
-        x = self._health.screen(self._snapshot())
+        x = self._health.screen(self._read_weights())
         result = drive_generator(generator(x), self._comm_context)
         if result is not None and result is not x:
             self._result = result
@@ -193,11 +193,11 @@ class Mixer:
         scope = self._sync.scope(step)
         if scope is None:
             return
-        x = self._snapshot()
+        x = self._read_weights()
         self._round = self._background.start(lambda: self._run_round(x, step, rate, scope, asked))
 
-    def _snapshot(self) -> Tensor:
-        """Return a snapshot of the weights, in a reused buffer unless peers may be reading it."""
+    def _read_weights(self) -> Tensor:
+        """Return a copy of the weights, in a reused buffer unless peers may be reading it."""
         if self._published is not None:
             return self._published
         if self._x.numel() != self._weights.size:  # the optimiser has created its state since
@@ -301,7 +301,7 @@ class ReceivingMixer(Mixer):
     @override
     def mix(self) -> None:
         started, step, rate = self._now(), self.step, self._rate
-        x = self._snapshot()  # waits for the weights that are still arriving
+        x = self._read_weights()  # waits for the weights that are still arriving
         arriving, generator = (
             IncomingVector(x[: self._weights.weights]),
             self._sync.mix(x, step, None, learning_rate=rate),
@@ -318,7 +318,7 @@ class ReceivingMixer(Mixer):
 class DirectMixer(Mixer):
     """Mixer for blocking rounds whose synchroniser `borrows_weights`.
 
-    Nothing changes the weights during such a round, so it reads them in place instead of from a snapshot. If the vector
+    Nothing changes the weights during such a round, so it reads them in place instead of from a copy. If the vector
     is not one buffer, the round gets a temporary copy and averages in that. Either way it needs one copy of the vector,
     at a time when the gradients have been freed.
     """
@@ -341,7 +341,7 @@ class DirectMixer(Mixer):
         return drive_generator(generator, context, guard=self._guard)
 
     @override
-    def _snapshot(self) -> Tensor:
+    def _read_weights(self) -> Tensor:
         return self._weights.flat_weights() if self._weights.is_one_buffer else self._weights.read()
 
 

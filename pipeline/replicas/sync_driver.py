@@ -90,7 +90,7 @@ def mean_of(counts: Counter[int]) -> float:
 
 
 class MixStats:
-    """Thread-safe counters of a stage's synchronisation; `now` returns a snapshot."""
+    """Thread-safe counters of a stage's synchronisation; `now` returns a copy."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

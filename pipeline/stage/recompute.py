@@ -52,12 +52,13 @@ class ForwardState:
 
     def save(self) -> Callable[[], None]:
         """Return a function that restores the present state."""
-        snapshot, tensors = PythonState(self._holders), self._tensors()
+        python_state = PythonState(self._holders)
+        tensors = self._tensors()
         live = [tensor.data for tensor in tensors]  # whose writes autograd does not see
         kept = [tensor.clone() for tensor in live]
 
         def restore() -> None:
-            snapshot.restore()
+            python_state.restore()
             for tensor, memory, values in zip(tensors, live, kept, strict=True):
                 tensor.data = memory.copy_(values) if memory.shape == values.shape else values
 

@@ -395,7 +395,7 @@ class RequestHeader(NamedTuple):
 
 
 class Ping(NamedTuple):
-    """A heartbeat. After a reconnection (`anew`), the `Pong` is followed by a `MembershipSnapshot`.
+    """A heartbeat. After a reconnection (`anew`), the `Pong` is followed by a `CurrentMembership`.
 
     `partners` are the members of the oldest peer-to-peer round of the worker, if any: one of `section`, in which it has
     been for `waited_s` seconds.
@@ -452,7 +452,7 @@ class DeclaredLost(NamedTuple):
     text: str
 
 
-class MembershipSnapshot(NamedTuple):
+class CurrentMembership(NamedTuple):
     """The current membership, for a worker that may have missed notifications; fields as in `WelcomeReply`."""
 
     live: tuple[int, ...]
@@ -487,7 +487,7 @@ NOTIFICATIONS: dict[str, type[Message]] = {
     "server lost": ServerLost,
     "server returned": ServerReturned,
     "fenced": DeclaredLost,
-    "present": MembershipSnapshot,
+    "present": CurrentMembership,
     "forwarded": ForwardedValue,
     "stop": JobStopped,
     "replaced": Superseded,

@@ -27,13 +27,13 @@ from pipeline.coordination.rpc.messages import (
     Agreed,
     BatchGranted,
     ClockTime,
+    CurrentMembership,
     DeclaredLost,
     ForwardedValue,
     Gathered,
     GroupFormed,
     Hello,
     JobStopped,
-    MembershipSnapshot,
     NextBatch,
     Peers,
     Ping,
@@ -393,7 +393,7 @@ class Session:
                 self._change(notification)
             case ServerLost() | ServerReturned():
                 self._change_servers(notification)
-            case MembershipSnapshot():
+            case CurrentMembership():
                 self._catch_up(notification)
             case DeclaredLost(generation, text):
                 self._fence(generation, text)
@@ -416,7 +416,7 @@ class Session:
         self.live, self.peers = tuple(sorted(live)), dict(sorted(peers.items()))
         self._events.append(notification)
 
-    def _catch_up(self, present: MembershipSnapshot) -> None:
+    def _catch_up(self, present: CurrentMembership) -> None:
         """Replay the membership changes missed while disconnected. Changes of this pipeline come with replies."""
         peers, self._stale = dict(present.peers), False
         for pipeline, generation in enumerate(present.generations):
@@ -429,12 +429,12 @@ class Session:
                 self._change(PipelineJoined(pipeline, generation, peers[pipeline]))
         self._catch_up_with_servers(present)
 
-    def _catch_up_with_servers(self, snapshot: MembershipSnapshot | WelcomeReply) -> None:
-        for number, address in snapshot.returned_servers:
+    def _catch_up_with_servers(self, membership: CurrentMembership | WelcomeReply) -> None:
+        for number, address in membership.returned_servers:
             known = number not in self.lost_servers and self.returned_servers.get(number) == address
-            if number not in snapshot.lost_servers and not known:
+            if number not in membership.lost_servers and not known:
                 self._change_servers(ServerReturned(number, address))
-        for number in {*snapshot.lost_servers} - self.lost_servers:
+        for number in {*membership.lost_servers} - self.lost_servers:
             self._change_servers(ServerLost(number))
 
     def _change_servers(self, notification: ServerLost | ServerReturned) -> None:

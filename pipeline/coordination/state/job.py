@@ -19,6 +19,7 @@ from pipeline.coordination.rpc.messages import (
     AwaitClock,
     BeginSegment,
     ClockTime,
+    CurrentMembership,
     CutSegment,
     Gathered,
     GatherValue,
@@ -29,7 +30,6 @@ from pipeline.coordination.rpc.messages import (
     JobStopped,
     JoinFinal,
     JoinGroup,
-    MembershipSnapshot,
     Ping,
     PipelineJoined,
     PipelineLost,
@@ -309,7 +309,7 @@ class JobState:
         member.endpoints = dict(zip(held, endpoints, strict=True))
         return None
 
-    def welcome(self, member: Member, present: MembershipSnapshot | None = None) -> WelcomeReply:
+    def welcome(self, member: Member, present: CurrentMembership | None = None) -> WelcomeReply:
         present = present or self.membership.present(member)
         next_k = self.work_queue.next_k(member.pipeline)
         return self.membership.welcome(

@@ -2,9 +2,9 @@
 
     input ──► state machine ──► append (input, time, checksum of the output) ──► only then send the output
 
-    journal:  | snapshot | message | message | tick | lost | message | ...     a new snapshot starts it afresh
+    journal:  | dump | message | message | tick | lost | message | ...     a new dump starts it afresh
 
-The state machine is deterministic, so replaying the inputs on the snapshot rebuilds the membership, generations, round
+The state machine is deterministic, so replaying the inputs on the dump rebuilds the membership, generations, round
 numbers, batch assignments and cached replies. No worker can have seen an output whose input is missing. To the workers,
 a replacement therefore looks like a broken connection: they resend their open requests, and each is executed once.
 """
@@ -30,9 +30,9 @@ from pipeline.coordination.rpc.serializer import Payload
 from pipeline.coordination.state.machine import CoordinatorStateMachine
 from pipeline.coordination.state.reply_cache import Outgoing
 
-SNAPSHOT_EVERY = 5000  # records; replaying them takes a fraction of a second
-SNAPSHOT_BYTES_PER_RECORD = 50  # a larger state is saved less often, which bounds the cost per record
-MAX_LOG_BYTES = 32 << 20  # of the records after a snapshot
+DUMP_EVERY = 5000  # records; replaying them takes a fraction of a second
+DUMP_BYTES_PER_RECORD = 50  # a larger state is saved less often, which bounds the cost per record
+MAX_LOG_BYTES = 32 << 20  # of the records after a dump
 
 _HEADER = struct.Struct("!BdIHI")  # kind, time, checksum, length of the sender, length of the body
 
@@ -61,7 +61,7 @@ class JournalStorage(Protocol):
 
 
 class Kind(IntEnum):
-    SNAPSHOT = 0
+    DUMP = 0
     MESSAGE = 1
     TICK = 2
     LOST = 3
@@ -69,7 +69,7 @@ class Kind(IntEnum):
 
 
 class Record(NamedTuple):
-    """One input of the state machine, with the checksum of its output; or a snapshot."""
+    """One input of the state machine, with the checksum of its output; or a dump."""
 
     kind: int
     now: float
@@ -119,16 +119,16 @@ class JournalledStateMachine(CoordinatorStateMachine):
         make_scheduler: Callable[..., GroupScheduler] = GroupScheduler,
         *,
         recover: bool = False,
-        snapshot_every: int = SNAPSHOT_EVERY,
+        dump_every: int = DUMP_EVERY,
     ) -> None:
         super().__init__(now, make_scheduler)
-        self._storage, self._snapshot_every = storage, snapshot_every
+        self._storage, self._dump_every = storage, dump_every
         self._external = (self._make_scheduler, self._serializer)
-        self._records_left = self._bytes_left = 0  # until the next snapshot
+        self._records_left = self._bytes_left = 0  # until the next dump
         if recover:
             super().paused(now - self._replay(), now)  # downtime does not count as worker silence
             self.take_notes()  # the predecessor has printed them
-        self._snapshot(now)
+        self._write_dump(now)
 
     @override
     def handle(self, worker_id: bytes, payload: Payload, now: float) -> Outgoing:
@@ -159,25 +159,25 @@ class JournalledStateMachine(CoordinatorStateMachine):
         self._records_left -= 1
         self._bytes_left -= len(body)
         if self._records_left <= 0 or self._bytes_left <= 0:
-            self._snapshot(now)
+            self._write_dump(now)
         return outgoing
 
-    def _snapshot(self, now: float) -> None:
+    def _write_dump(self, now: float) -> None:
         """Start the journal afresh, and continue from the loaded copy, whose sets iterate as a successor's will."""
-        self._records_left, self._bytes_left = self._snapshot_every, MAX_LOG_BYTES
+        self._records_left, self._bytes_left = self._dump_every, MAX_LOG_BYTES
         try:
             data = dump_state((self._began, self._early, self._job), self._external)
         except RecursionError:  # a worker's value is nested too deeply; the log remains complete
             return
-        self._storage.replace(Record(Kind.SNAPSHOT, now, zlib.crc32(data), b"", data).encode())
+        self._storage.replace(Record(Kind.DUMP, now, zlib.crc32(data), b"", data).encode())
         self._began, self._early, self._job = load_state(data, self._external)
-        self._records_left = max(self._snapshot_every, len(data) // SNAPSHOT_BYTES_PER_RECORD)
+        self._records_left = max(self._dump_every, len(data) // DUMP_BYTES_PER_RECORD)
 
     def _replay(self) -> float:
         """Rebuild the state from the journal; return the time of its last record."""
         records = list(read_records(self._storage.read()))
-        if not records or records[0].kind != Kind.SNAPSHOT or zlib.crc32(records[0].body) != records[0].checksum:
-            raise ValueError("the journal does not start with a snapshot")
+        if not records or records[0].kind != Kind.DUMP or zlib.crc32(records[0].body) != records[0].checksum:
+            raise ValueError("the journal does not start with a dump")
         self._began, self._early, self._job = load_state(records[0].body, self._external)
         for number, record in enumerate(records[1:], 1):
             if _checksum(self._apply(record)) != record.checksum:
@@ -214,9 +214,9 @@ class MemoryStorage:
         self.data = bytearray(data)
 
 
-# Serialise the coordinator's state, for the snapshot at the head of its journal.
+# Serialise the coordinator's state, for the dump at the head of its journal.
 #
-# A snapshot never leaves its host: it is written to, and read from, a directory that only the job's user can access.
+# A dump never leaves its host: it is written to, and read from, a directory that only the job's user can access.
 # Even so, the loader builds nothing but containers and the coordinator's own state classes.
 
 
@@ -252,7 +252,7 @@ def load_state(data: bytes, external: Sequence[object]) -> Any:
     try:
         return Reader(io.BytesIO(data)).load()
     except (pickle.UnpicklingError, EOFError) as error:
-        raise ValueError(f"a damaged snapshot: {error}") from error
+        raise ValueError(f"a damaged dump: {error}") from error
 
 
 def _state_class(module: str, name: str) -> Any:
@@ -261,4 +261,4 @@ def _state_class(module: str, name: str) -> Any:
         return found
     if isinstance(found, type) and (found.__module__.startswith(_STATE_MODULES) or issubclass(found, GroupScheduler)):
         return found
-    raise ValueError(f"a snapshot names {module}.{name}, which is no part of the coordinator's state")
+    raise ValueError(f"a dump names {module}.{name}, which is no part of the coordinator's state")

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple
 
 from pipeline.coordination.rpc.codec import Malformed, Message
-from pipeline.coordination.rpc.messages import DeclaredLost, Hello, JobRules, MembershipSnapshot, Refusal, WelcomeReply
+from pipeline.coordination.rpc.messages import CurrentMembership, DeclaredLost, Hello, JobRules, Refusal, WelcomeReply
 from pipeline.coordination.rpc.serializer import Payload
 from pipeline.core.peers import join_endpoints
 from pipeline.core.server_ring import ServerRing
@@ -285,10 +285,10 @@ class Membership:
             return Refusal("refused", f"stage {stage} of pipeline {index} has already said hello")
         return None
 
-    def present(self, member: Member) -> MembershipSnapshot:
+    def present(self, member: Member) -> CurrentMembership:
         """Return the membership as this worker needs it."""
         live = self.of("live")
-        return MembershipSnapshot(
+        return CurrentMembership(
             live=tuple(other.index for other in live),
             generations=tuple(other.generation for other in self.pipelines),
             peers=tuple((other.index, self.address_for(member, other)) for other in live),
@@ -297,7 +297,7 @@ class Membership:
         )
 
     def welcome(
-        self, member: Member, present: MembershipSnapshot, *, segment: int, next_k: int, step: int
+        self, member: Member, present: CurrentMembership, *, segment: int, next_k: int, step: int
     ) -> WelcomeReply:
         """Return the reply that tells a worker where to start or resume."""
         pipeline = self.pipeline_of(member)

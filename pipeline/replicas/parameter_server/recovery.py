@@ -80,9 +80,9 @@ def _copy_slice(slice: Slice, number: int, comm_context: CommContext) -> bool:
     generation = context.generations.get(context.pipeline, 0)
     generation_table = torch.tensor([*context.generations.items()], dtype=torch.int64)
     heading = torch.tensor(SliceHeading(context.stage, slice.start, generation, 0))
-    (snapshot,) = comm_context.communicator.ask([(server(source), (heading,))], "copy")
-    if snapshot is None:
+    (contents,) = comm_context.communicator.ask([(server(source), (heading,))], "copy")
+    if contents is None:
         return False
     return comm_context.communicator.ask(
-        [(returning_server(number), (heading, generation_table, *snapshot))], "fill"
+        [(returning_server(number), (heading, generation_table, *contents))], "fill"
     ) != [None]

@@ -37,7 +37,7 @@ from pipeline.coordination.state.reply_cache import Outgoing
 from pipeline.simulation.events.engine import Engine, Machine
 
 SILENT_S = 1.0  # a coordinator that is frozen for this long is replaced
-SNAPSHOT_EVERY = 100  # records; so few that short jobs recover from snapshots too
+DUMP_EVERY = 100  # records; so few that short jobs recover from dumps too
 
 
 class PassThroughSerializer:
@@ -132,7 +132,7 @@ class ReplaceableCoordinator(VirtualCoordinator):
 
     def _start(self, *, recover: bool) -> None:
         self.state_machine = JournalledStateMachine(
-            self.engine.now, self._storage, self._make_scheduler, recover=recover, snapshot_every=SNAPSHOT_EVERY
+            self.engine.now, self._storage, self._make_scheduler, recover=recover, dump_every=DUMP_EVERY
         )
 
     @override

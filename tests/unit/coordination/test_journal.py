@@ -27,9 +27,9 @@ from pipeline.simulation.fuzz.jobs import LONGEST_S, Case, first_violation
 class OneWorker:
     """A job of one worker that has begun a segment of 100 batches."""
 
-    def __init__(self, storage: JournalStorage, snapshot_every: int = 1000) -> None:
+    def __init__(self, storage: JournalStorage, dump_every: int = 1000) -> None:
         self.storage, self.now = storage, 0.0
-        self.machine = JournalledStateMachine(0.0, storage, snapshot_every=snapshot_every)
+        self.machine = JournalledStateMachine(0.0, storage, dump_every=dump_every)
         self.session = Session(Hello(0, 0, 0, "", 60.0, JobRules(stages=1, pipelines=1)))
         self.session.connected(0.0)
         self.ask(self.session.hello)
@@ -54,9 +54,9 @@ class OneWorker:
         self.session.replaced(self.now)
 
 
-@pytest.mark.parametrize("snapshot_every", [1, 3, 1000])
-def test_reply_lost_with_the_coordinator_is_resent_and_rounds_continue(snapshot_every: int) -> None:
-    job = OneWorker(MemoryStorage(), snapshot_every)
+@pytest.mark.parametrize("dump_every", [1, 3, 1000])
+def test_reply_lost_with_the_coordinator_is_resent_and_rounds_continue(dump_every: int) -> None:
+    job = OneWorker(MemoryStorage(), dump_every)
     with pytest.raises(Malformed):
         job.machine.handle(b"stranger", b"not JSON", 0.0)
     assert job.ask(NextBatch(0, 0)) == 0
@@ -74,21 +74,21 @@ def test_truncated_record_is_ignored_and_a_corrupt_journal_is_rejected() -> None
     storage.append(list(read_records(whole))[-1].encode()[:-3])
     job.replace()
     assert job.ask(NextBatch(0, 0)) == 0
-    for damaged, text in [(whole.replace(b'"begin"', b'"began"'), "other replies"), (b"", "start with a snapshot")]:
+    for damaged, text in [(whole.replace(b'"begin"', b'"began"'), "other replies"), (b"", "start with a dump")]:
         storage.replace(damaged)
         with pytest.raises(ValueError, match=text):
             job.replace()
 
 
-def test_snapshots_keep_the_journal_short() -> None:
-    job = OneWorker(MemoryStorage(), snapshot_every=10)
+def test_dumps_keep_the_journal_short() -> None:
+    job = OneWorker(MemoryStorage(), dump_every=10)
     for step in range(1, 1000):
         job.ask(JoinGroup(step, ""))
     assert len(list(read_records(job.storage.read()))) < 200
     assert len(next(read_records(job.storage.read())).body) < 5000  # the state does not grow with the rounds
 
 
-def test_snapshot_unpickles_only_state_classes() -> None:
+def test_dump_unpickles_only_state_classes() -> None:
     with pytest.raises(ValueError, match="no part of the coordinator's state"):
         load_state(pickle.dumps(Path("x")), ())
 
@@ -107,7 +107,7 @@ def test_journal_file_is_locked_by_one_coordinator_at_a_time(tmp_path: Path) -> 
 
 
 def test_after_a_write_error_the_job_continues_and_no_outdated_journal_is_left(tmp_path: Path) -> None:
-    job = OneWorker(storage := JournalFile(tmp_path), snapshot_every=5)
+    job = OneWorker(storage := JournalFile(tmp_path), dump_every=5)
     (tmp_path / "journal.new").mkdir()
     assert [job.ask(NextBatch(0, k)) for k in range(10)] == list(range(10))
     storage.close()
