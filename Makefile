@@ -48,6 +48,9 @@ FLOOR_JOBS := $(addprefix tests/integration/, \
     test_fit_jobs.py::test_unseeded_ranks_train_rank_zeros_model_and_keep_only_their_stage \
     test_fit_jobs.py::test_elastic_replicas_start_from_pipeline_zero_with_flags_from_the_environment \
     test_pods.py)
+# Trainer needs a later transformers than the rest, and gets a pass of its own.
+FLOOR_TRAINER_TESTS := tests/unit/api/test_trainer.py tests/unit/api/test_trainer_resume.py \
+    tests/integration/test_unchanged_programs.py
 
 STAMP := $(VENV)/.installed
 export PATH := $(abspath $(VENV))/bin:$(PATH)
@@ -78,6 +81,8 @@ test-floor:
 	$(FLOOR_VENV)/bin/uv pip install --python $(FLOOR_VENV)/bin/python3 --compile-bytecode -c $(FLOOR_VENV)/floors.txt -e '.[dev]'
 	$(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) -m 'not integration' $(TEST_ARGS)
 	HETURUN_THOROUGH=1 $(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) $(FLOOR_JOBS)
+	$(FLOOR_VENV)/bin/uv pip install --python $(FLOOR_VENV)/bin/python3 --compile-bytecode $$($(FLOOR_VENV)/bin/python3 tests/floors.py trainer)
+	$(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) --dist loadgroup $(FLOOR_TRAINER_TESTS)
 
 test-gpu: env
 	@python3 -m tests.gpu_report $(GPU_ARGS)

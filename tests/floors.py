@@ -1,4 +1,7 @@
-"""Print pip constraints that pin every dependency in pyproject.toml to its lower bound, for `make test-floor`."""
+"""Print pip constraints that pin every dependency in pyproject.toml to its lower bound, for `make test-floor`.
+
+Given the name of an extra, print only its own bounds.
+"""
 
 from __future__ import annotations
 
@@ -24,4 +27,6 @@ if __name__ == "__main__":
         sys.exit(
             f"this is Python {running}, but the lowest declared is {lowest}; set FLOOR_PYTHON and a new FLOOR_VENV"
         )
+    if len(sys.argv) > 1:
+        (text,) = re.findall(rf"^{sys.argv[1]} = \[.*?\]", text, re.MULTILINE | re.DOTALL)
     print("\n".join(floors(text)))

@@ -16,7 +16,7 @@ from types import ModuleType
 from typing import Any
 
 from pipeline.cluster.rank_info import identify
-from pipeline.cluster.script_barriers import connect_to_store, main_first, wait_for_everyone
+from pipeline.cluster.script_barriers import adapt_torch_distributed, connect_to_store, main_first, wait_for_everyone
 from pipeline.core import patches
 from pipeline.core.import_hooks import when_imported
 from pipeline.core.trainer_program import is_trainer_program
@@ -35,6 +35,7 @@ def prepare_trainer_program() -> None:
     """Adapt Accelerate under --trainer, whatever the launcher: pods and torchrun always set a port."""
     when_imported(STATE_MODULE, _adapt)
     when_imported(STATE_MODULE, _adapt_barrier)
+    when_imported("torch.distributed", adapt_torch_distributed)
 
 
 def take_over() -> None:

@@ -1,4 +1,4 @@
-"""Accelerate's `main_process_first` and `wait_for_everyone` without a process group. Does not import torch.
+"""A script's own barriers, such as `main_process_first`, while no process group exists. Does not import torch.
 
 Ranks leave marks for each other with the launcher or, under torchrun, srun and in pods, in the job's store.
 """
@@ -10,15 +10,17 @@ import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import wraps
 from itertools import count
 from typing import Any
 
 from pipeline.cluster.exit_handler import control_channel
 from pipeline.cluster.progress import SharedValues
 from pipeline.cluster.rank_info import RankInfo, identify
+from pipeline.core import patches
 from pipeline.core.extra_arguments import STARTED_FOR, started_for
 from pipeline.core.log import get_logger
-from pipeline.errors import PeerLost
+from pipeline.errors import PeerLost, UserError
 
 logger = get_logger(__name__)
 
@@ -29,6 +31,7 @@ _POLL_S = 0.05
 
 _calls = count()  # all ranks make the same calls in the same order
 _listeners: list[Callable[[], None]] = []
+_group_stores: list[Any] = []  # torch keeps no reference to a store that is written in Python
 _store: list[SharedValues] = []  # at most one
 
 
@@ -81,6 +84,39 @@ def wait_for_everyone() -> None:
     key = _next_key()
     _mark(f"{key}/{me.rank}")
     _wait_for([f"{key}/{rank}" for rank in range(me.size)], "the other ranks")
+
+
+def adapt_torch_distributed(dist: Any) -> None:
+    """Let a program call `barrier` without a process group, and `init_process_group` without torchrun."""
+    stock_barrier = patches.SCRIPT_PROCESS_GROUP.original(dist, "barrier")
+    stock_rendezvous = patches.SCRIPT_PROCESS_GROUP.original(dist.distributed_c10d, "rendezvous")
+
+    @wraps(stock_barrier)
+    def barrier(*more: Any, **named: Any) -> Any:
+        if dist.is_initialized():
+            return stock_barrier(*more, **named)
+        return wait_for_everyone()
+
+    def rendezvous(url: str, *more: Any, **named: Any) -> Any:
+        from pipeline.cluster.rendezvous import keep_serving, open_store
+
+        me = identify(os.environ, hostname=socket.gethostname())
+        if url != "env://" or me.launcher == "nobody" or me.external_store:
+            return stock_rendezvous(url, *more, **named)
+        control = control_channel()
+        if control is None and STARTED_FOR in os.environ:
+            raise UserError(
+                "the program starts a process group of its own, but --dry-run and heturun join try it on one rank "
+                "alone; leave out init_process_group, which its Trainer does not need"
+            )
+        key = _next_key()
+        meeting = open_store(me, control, timeout_s=WAIT_S, rank_zero="rank 0", run=key)
+        keep_serving(me, meeting)
+        _group_stores.append(meeting.store)
+        return iter([(dist.PrefixStore(key, meeting.store), me.rank, me.size)])
+
+    patches.SCRIPT_PROCESS_GROUP.set(dist, barrier=barrier)
+    patches.SCRIPT_PROCESS_GROUP.set(dist.distributed_c10d, rendezvous=rendezvous)
 
 
 def _next_key() -> str:

@@ -80,6 +80,122 @@ GLOO_OPTIONS = Patch(
     "ProcessGroupGloo._Options _Options._devices _Options._timeout",
     "Under --relay each rank listens at a loopback address of its own; the public constructor takes only an interface.",
 )
+UNCAUGHT_ERRORS = Patch(
+    "sys",
+    "sys.excepthook",
+    "After an error in a script, the launcher must be told, MPI's ranks ended, and trained weights saved.",
+    assigned_in="api/job.py api/hf_trainer/whole/rescue.py",
+)
+
+# --- splitting a model
+
+INTERCEPTED_LAYERS = Patch(
+    "torch",
+    "Module.forward Module.__class__ Module._compiled_call_impl",
+    "A stage runs the model's own forward, and skips the layers of other stages.",
+    assigned_in="models/replay/intercept.py",
+)
+RELEASED_TENSORS = Patch(
+    "torch",
+    "Tensor.__class__",
+    "Closures and optimisers keep the parameters of other stages, so those are released in place.",
+    assigned_in="models/replay/released.py",
+)
+TENSOR_HOOKS = Patch(
+    "torch",
+    "Tensor._backward_hooks Tensor._post_accumulate_grad_hooks",
+    "Autograd forgets a parameter's hooks when its memory is swapped, and assigning them registers them again.",
+)
+DEFERRED_LOGITS = Patch(
+    "torch",
+    "Linear.forward",
+    "For a chunked loss, the head returns logits that are not computed yet.",
+    assigned_in="models/replay/deferred_logits.py",
+)
+CACHE_UPDATES = Patch(
+    "transformers",
+    "Cache.update Cache.update_conv_state Cache.update_recurrent_state",
+    "In generation, the stages that skip a layer must still grow their caches as it does.",
+)
+ATTRIBUTE_ACCESS = Patch(
+    "torch",
+    "Module.__getattribute__ Module.__setattr__",
+    "The trace must see the values that layers pass to each other in attributes.",
+)
+NO_COLLECTIVES = Patch(
+    "torch",
+    "ProcessGroup.*",
+    "A collective inside one stage's layer would wait for ever, so a trial refuses it.",
+    assigned_in="models/replay/trial.py",
+)
+QUANTISED_FORWARD = Patch(
+    "bitsandbytes",
+    "Linear4bit.forward Linear8bitLt.forward",
+    "Trials run on stand-ins for the weights, which the library's kernels do not take.",
+)
+NO_REPACKING = Patch(
+    "bitsandbytes",
+    "Linear4bit.support_avx512bf16_for_cpu",
+    "In evaluation mode, a layer would repack its weight for a kernel that has no backward.",
+    assigned_in="models/quantised.py",
+)
+DISPATCH_HOOKS = Patch(
+    "accelerate",
+    "AlignDevicesHook.execution_device",
+    "The hooks of a device map would send inputs away from the stage's device.",
+    assigned_in="api/own_module.py",
+)
+
+# --- running a stage
+
+DEFERRED_BATCH_NORM = Patch(
+    "torch",
+    "BatchNorm.__class__",
+    "The user's own layers update their statistics once per batch, not per micro-batch.",
+    assigned_in="stage/batchnorm.py",
+)
+RNN_WEIGHTS = Patch(
+    "torch",
+    "RNNBase.flatten_parameters",
+    "It would move the weights out of the stage's buffer.",
+)
+KEPT_EVAL_MODE = Patch(
+    "torch",
+    "Module.train",
+    "Stages do not call the outermost module's own train(), which may keep some layers in evaluation mode.",
+)
+RECOMPILE_LIMIT = Patch(
+    "torch",
+    "config.recompile_limit",
+    "Blocks of one class share the compiler's limit, beyond which they would silently run uncompiled.",
+)
+GLOBAL_OPTIMIZER_HOOKS = Patch(
+    "torch",
+    "optimizer._global_optimizer_pre_hooks optimizer._global_optimizer_post_hooks",
+    "Trial steps on copies of an optimiser must not run the user's hooks.",
+)
+SCHEDULER_ORDER = Patch(
+    "torch",
+    "Optimizer._opt_called step._wrapped_by_lr_sched",
+    "A schedule may rightly advance before a worker's first step, or on a copy of its optimiser; torch would warn.",
+)
+DEAD_LOADER_WORKERS = Patch(
+    "torch",
+    "DataLoaderIter._mark_worker_as_unavailable DataLoaderIter._shutdown DataLoaderIter._worker_pids_set",
+    "A loader's own shutdown hangs on a lock that a dead process holds.",
+)
+NCCL_TIMEOUT = Patch(
+    "torch",
+    "Options._timeout",
+    "There is no public way to give a communicator both options and a timeout.",
+    assigned_in="replicas/nccl/pair.py",
+)
+INVALID_CONFIGS = Patch(
+    "transformers",
+    "Config.save_pretrained",
+    "A config that transformers finds invalid must not lose the trained weights.",
+    assigned_in="api/export.py",
+)
 
 # --- a program under --trainer
 
@@ -87,6 +203,11 @@ EVERY_TRAINER = Patch(
     "transformers",
     "Trainer.__new__ Trainer.__init__",
     "The program builds the stock class or a subclass, and is to get the adapted one.",
+)
+SCRIPT_PROCESS_GROUP = Patch(
+    "torch",
+    "distributed_c10d.rendezvous distributed.barrier",
+    "Before it trains, a program for torchrun may start a process group, or count on that of Accelerate.",
 )
 OTHER_TRAINING = Patch(
     "torch",
@@ -101,6 +222,11 @@ ACCELERATOR = Patch(
     "Accelerator.prepare_model Accelerator.prepare_optimizer Accelerator.clip_grad_norm_ Accelerator.backward "
     "Accelerator.wait_for_everyone",
     "The pipeline places the model, runs the backward pass, clips and steps, and has the only process group.",
+)
+PREPARED_MODELS = Patch(
+    "accelerate",
+    "Accelerator._models",
+    "Unless the model is listed there, each evaluation prepares it again and logs the time for that.",
 )
 SKIPPED_STEP = Patch(
     "accelerate",

@@ -1,12 +1,11 @@
 """Runs of TRL's installed scripts on a tiny model. Nothing here imports heturun.
 
-    python trl_programs.py OUTPUT BATCH_SIZE NAME...    in a directory that `write_inputs` has filled
+python trl_programs.py OUTPUT BATCH_SIZE NAME...    in a directory that `write_inputs` has filled
 """
 
 from __future__ import annotations
 
 import json
-import os
 import runpy
 import sys
 from pathlib import Path
@@ -62,8 +61,11 @@ def main(output, batch_size, *names):
     import huggingface_hub.constants
     from accelerate.state import AcceleratorState
 
-    huggingface_hub.constants.HF_HUB_OFFLINE = True  # a fork server has read the variables already
-    os.environ["CI"] = "1"  # TRL would send telemetry
+    import datasets
+
+    huggingface_hub.constants.HF_HUB_OFFLINE = True
+    datasets.config.HF_HUB_OFFLINE = True
+    datasets.config.HF_DATASETS_CACHE = Path(output, "cache").absolute()
     for name in names:
         AcceleratorState._reset_state()  # the runs differ in precision
         sys.argv[1:] = ["--config", f"{name}.yaml", "--output_dir", str(Path(output, name))]

@@ -23,7 +23,7 @@ pytest.importorskip("transformers", minversion="5.15")
 pytest.importorskip("trl")
 pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("trl_programs")]
 
-TIMES = re.compile(r".*(runtime|per_second|preparation_time)")
+TIMES = re.compile(r".*(runtime|per_second)")
 GLOBAL_BATCH = 8
 SCRIPTS = (sys.executable, trl_programs.__file__)
 LAYOUTS = ("2x1", "1x2")
@@ -38,8 +38,9 @@ def folder(tmp_path_factory):
 
 
 def run(folder, *command):
-    cache_of_run = folder / ("cache" if "--trainer" in command else "stock_cache")
-    environment = clean_environment(HF_DATASETS_CACHE=str(cache_of_run), HF_HUB_OFFLINE="1", CI="1")
+    environment = clean_environment(CI="1")  # TRL would send telemetry
+    if "trl" in command:  # the helper sets these itself, since they would keep it from being forked
+        environment |= {"HF_DATASETS_CACHE": str(folder / "cache"), "HF_HUB_OFFLINE": "1"}
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=400)
 
 
@@ -80,7 +81,7 @@ def checkpoints(output):
 def log_of(checkpoint):
     history = json.loads((checkpoint / "trainer_state.json").read_text())["log_history"]
     assert history
-    return [{key: value for key, value in entry.items() if not TIMES.fullmatch(key)} for entry in history]
+    return [{key: 0 if TIMES.fullmatch(key) else value for key, value in entry.items()} for entry in history]
 
 
 def weights_of(directory):

@@ -44,13 +44,14 @@ def extras() -> list[str]:
 
 def test_the_tests_install_every_extra() -> None:
     missing = set(extras()) - set(project()["project"]["optional-dependencies"]["dev"])
-    assert missing == {"transformers>=5.27"}  # dev leaves this bound out, so that test-floor can install the lowest
+    assert missing == {"transformers>=5.15"}  # dev leaves this bound out, so that test-floor can install the lowest
 
 
 def test_the_trainer_extra_installs_a_transformers_that_the_trainer_accepts() -> None:
     from pipeline.api.hf_trainer.checks import TESTED_VERSIONS  # here, because it imports transformers
 
-    assert f"transformers>={TESTED_VERSIONS}" in project()["project"]["optional-dependencies"]["trainer"]
+    first, _ = TESTED_VERSIONS["transformers"]
+    assert f"transformers>={first}" in project()["project"]["optional-dependencies"]["trainer"]
 
 
 def test_conda_users_get_the_same_dependencies_as_pip_users() -> None:

@@ -341,7 +341,9 @@ def _is_mounted(path: str, mounts: Sequence[_Mount]) -> bool:
 
 def _notes(plan: ProcessPlan, pods: Sequence[Sequence[Process]], mounts: Sequence[_Mount]) -> list[str]:
     notes = []
-    if plan.options.checkpoint is None:
+    if plan.training_script is not None and plan.training_script.uses_trainer:
+        notes.append("put output_dir on a volume; a restarted job continues only if the script resumes from there")
+    elif plan.options.checkpoint is None:
         notes.append("found no --checkpoint DIR; without one on a volume, a lost pod restarts training from the start")
     elif not plan.options.resumes:
         added = plan.training_script is not None

@@ -62,8 +62,16 @@ class CheckpointMixin(TrainerBase):
             shutil.rmtree(directory / STATE_DIRECTORY, ignore_errors=True)
         super()._save_checkpoint(model, trial)
         job.vote()
+        self._share_best_checkpoint()
         if self.args.should_save and self._world.control is not None and self._shares_output_dir:
             self._world.control.publish(LAST_CHECKPOINT, str(directory))
+
+    def _share_best_checkpoint(self) -> None:
+        """Adopt the main rank's best checkpoint. Each rank has looked for its directory, perhaps before it existed."""
+        own_path = self.state.best_model_checkpoint
+        main_path = self._running.of_main(own_path and str(own_path))
+        if main_path is not None and Path(main_path).name != Path(own_path or "").name:
+            self.state.best_model_checkpoint = os.path.join(self.args.output_dir, Path(main_path).name)
 
     @override
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:

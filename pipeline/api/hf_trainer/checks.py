@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import inspect
 import os
+import re
 from collections.abc import Iterable, Mapping
+from functools import cache
 from typing import Any
 
 import transformers
 
 from pipeline.api.options import Options
+from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
+from pipeline.core.log import get_logger
 from pipeline.core.options.flags import option
+from pipeline.core.shares import proportional_shares
 from pipeline.errors import UserError
 from pipeline.sync.config import selecting_option
 from pipeline.sync.registry import FOR_TRAINER
 
-TESTED_VERSIONS = "5.27"  # of transformers
+logger = get_logger(__name__, rank_zero_only=True)
+
+TESTED_VERSIONS = {"transformers": ("5.15", "5.27"), "trl": ("1.20", "1.20")}  # the first and the last
 RELIED_ON = {  # the methods of Trainer that are overridden or called -> their parameters; "..." allows more
     "compute_loss": "model inputs return_outputs num_items_in_batch ...",
     "training_step": "model inputs num_items_in_batch",
@@ -26,6 +33,8 @@ RELIED_ON = {  # the methods of Trainer that are overridden or called -> their p
     "_move_model_to_device": "model device",
     "evaluation_loop": "dataloader description prediction_loss_only ignore_keys metric_key_prefix",
     "_evaluate": "...",
+    "_inner_training_loop": "...",
+    "_prepare_for_training": "...",
     "_run_epoch": "...",
     "_maybe_log_save_evaluate": "...",
     "_save": "output_dir state_dict",
@@ -54,7 +63,6 @@ _NEEDS_OFF = {  # argument -> why it must not be set
     "ddp_backend": _OWN_GROUPS,
     "ddp_bucket_cap_mb": _OWN_GROUPS,
     "ddp_static_graph": _OWN_GROUPS,
-    "auto_find_batch_size": "one stage cannot start again alone, and heturun chooses micro-batches that fit",
     "fp16_full_eval": "a stage's weights keep their precision",
     "bf16_full_eval": "a stage's weights keep their precision",
     "save_on_each_node": "the stages write one checkpoint together, to a shared file system",
@@ -91,8 +99,28 @@ def check_transformers() -> None:
         if method is None or name not in called or not _takes(method, parameters.split()):
             raise UserError(
                 f"Trainer.{name} has changed in transformers {transformers.__version__}, and heturun.Trainer relies on "
-                f"it; install a tested version ({TESTED_VERSIONS}), or use heturun.fit"
+                f"it; install a tested version ({_tested('transformers')}), or use heturun.fit"
             )
+
+
+@cache
+def warn_if_untested(library: str, version: str) -> None:
+    """Warn, once in a process, of a version of transformers or TRL that lies outside `TESTED_VERSIONS`."""
+    first, last = TESTED_VERSIONS[library]
+    if not _minor_release(first) <= _minor_release(version) <= _minor_release(last):
+        logger.warning(
+            f"warning: heturun's Trainer is tested with {library} {_tested(library)}, not {version}; compare a short "
+            "run with the stock class, or install a tested version"
+        )
+
+
+def _minor_release(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:2]]
+
+
+def _tested(library: str) -> str:
+    first, last = TESTED_VERSIONS[library]
+    return first if first == last else f"{first} to {last}"
 
 
 def _takes(method: Any, expected: list[str]) -> bool:
@@ -135,9 +163,8 @@ def check_arguments(args: Any) -> None:
     refused = [(name, why) for name, why in _NEEDS_OFF.items() if getattr(args, name, None)]
     refused += [(name, why) for name, why in _NEEDS_ON.items() if getattr(args, name, None) is False]
     problems = [(f"{name}={getattr(args, name)}", why) for name, why in refused]
-    for name in ("split_batches", "dispatch_batches"):
-        if getattr(args.accelerator_config, name):
-            problems.append((f"{name}=True in accelerator_config", "every rank reads the global batch"))
+    if args.accelerator_config.dispatch_batches:
+        problems.append(("dispatch_batches=True in accelerator_config", "every rank reads the global batch"))
     optim = getattr(args.optim, "value", args.optim)
     if "lomo" in optim or "layerwise" in optim:
         problems.append((f"optim={optim}", "it updates the weights during the backward pass"))
@@ -178,10 +205,34 @@ def check_callbacks(callbacks: Iterable[Any]) -> None:
             )
 
 
-def options_of(args: Any) -> Mapping[str, Any]:
-    """Return the options of `heturun.Pipeline` that `TrainingArguments` stand for."""
+def _pipeline_batch_sizes(args: Any, pipelines: int) -> int | tuple[int, ...]:
+    size: int = args.per_device_train_batch_size
+    if not args.accelerator_config.split_batches:
+        return size
+    if size < pipelines:
+        raise UserError(
+            f"split_batches divides per_device_train_batch_size={size} among {pipelines} pipelines; give at least "
+            f"{pipelines}, or use fewer pipelines"
+        )
+    if size % pipelines:
+        return proportional_shares(size, (1,) * pipelines)
+    return size // pipelines
+
+
+def options_of(args: Any, world: World | None = None) -> Mapping[str, Any]:
+    """Return the options of `heturun.Pipeline` that `TrainingArguments` stand for.
+
+    Args:
+        world: the job among whose pipelines `split_batches` divides a batch; without it, the batch stays whole.
+    """
+    pipelines = 1
+    if world is not None:
+        pipelines = world.num_pipelines
+        attempt = current_attempt(os.environ)
+        if attempt is not None and attempt.first_pipelines:  # a relaunch divides the first attempt's batches anew
+            pipelines = attempt.first_pipelines
     return {
-        "batch_size": args.per_device_train_batch_size,
+        "batch_size": _pipeline_batch_sizes(args, pipelines),
         "seed": args.seed,
         "amp": None if args.mixed_precision == "no" else args.mixed_precision,
         "clip_grad_norm": args.max_grad_norm if args.max_grad_norm > 0 else 1e30,  # the norm is logged in any case

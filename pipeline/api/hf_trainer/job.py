@@ -72,7 +72,7 @@ class TrainerJob:
         self.pipeline = world.pipeline
         self.num_pipelines = world.num_pipelines
 
-        options = resolve_options(options_of(args), [])
+        options = resolve_options(options_of(args, world), [])
         check_no_optimizer_options(options.given)
         check_loop_options(options)
         user_optimizer = UserOptimizer(model, optimizer)

@@ -12,6 +12,7 @@ and `transformers.Trainer`, so overrides that call `super()` reach it. Its own o
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from functools import cache, wraps
 from typing import Any, TypeVar
@@ -21,9 +22,11 @@ import transformers
 from pipeline.api.hf_trainer import checks
 from pipeline.api.hf_trainer.identity import describe_trainer
 from pipeline.api.hf_trainer.loss import TrainerLoss
+from pipeline.api.hf_trainer.trl_metrics import trl_class
 from pipeline.api.hf_trainer.whole.mixin import WholeModelMixin
 from pipeline.api.job import report_uncaught_errors
 from pipeline.api.options import resolve_options
+from pipeline.core.log import logging_rank
 from pipeline.errors import UserError
 from pipeline.replan.job_identity import identify_trainer
 
@@ -54,6 +57,10 @@ class Trainer(WholeModelMixin):
         before = set(vars(self))
         super().__init__(model, args, *more, **named)
         self._inherited = set(vars(self)) - before
+        with logging_rank(self._world.rank):
+            checks.warn_if_untested("transformers", transformers.__version__)
+            if trl_class(self) is not None:
+                checks.warn_if_untested("trl", sys.modules["trl"].__version__)
         self._identify = identify_trainer(
             lambda: resolve_options(checks.options_of(args), []).settings,
             self,

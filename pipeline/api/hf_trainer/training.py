@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 import torch
 import transformers
 from accelerate.optimizer import AcceleratedOptimizer
-from accelerate.utils.memory import clear_device_cache
+from accelerate.utils.memory import clear_device_cache, should_reduce_batch_size
 from torch import Tensor, nn
 from typing_extensions import override
 
@@ -64,6 +64,8 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         def wait_for_everyone() -> None:
             if self._is_started:
                 self._running.vote()
+            else:
+                self.args.distributed_state.wait_for_everyone()
 
         self.accelerator.dataloader_config.dispatch_batches = False
         patches.ACCELERATOR.set(
@@ -138,6 +140,30 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
             yield
 
     @override
+    def _inner_training_loop(self, batch_size: Any = None, *more: Any, **named: Any) -> Any:
+        """Leave `auto_find_batch_size` to the choice of micro-batches, since one rank cannot start again alone."""
+        if not self.args.auto_find_batch_size:
+            return super()._inner_training_loop(batch_size, *more, **named)
+        try:
+            # On a resume this is the checkpoint's size, which the stock class may have reduced.
+            with patches.GLOBAL_LOADER.applied(self.args, per_device_train_batch_size=batch_size):
+                return super()._inner_training_loop(batch_size, *more, **named)
+        except RuntimeError as error:
+            if not should_reduce_batch_size(error):
+                raise
+            raise UserError(
+                f"auto_find_batch_size: step {self.state.global_step + 1} needs more memory than the first batch "
+                f"suggested ({error!s:.80}); give more --microbatches, which keeps the batch size"
+            ) from error
+
+    @override
+    def _prepare_for_training(self, *more: Any, **named: Any) -> Any:
+        prepared = super()._prepare_for_training(*more, **named)  # type: ignore[no-untyped-call]
+        # Only now, or Accelerate would mark the model as placed, and not move it when it is a later Trainer's teacher.
+        patches.PREPARED_MODELS.original(self.accelerator, "_models").append(self.model)
+        return prepared
+
+    @override
     def _run_epoch(self, *more: Any, **named: Any) -> None:
         """Train no further after an earlier attempt's last step; Trainer's loop checks for the end only after one."""
         if self._has_ended:
@@ -151,7 +177,7 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
 
     @override
     def get_total_train_batch_size(self, args: Any) -> int:
-        settings = for_this_attempt(resolve_options(checks.options_of(args), []).settings, self._world)
+        settings = for_this_attempt(resolve_options(checks.options_of(args, self._world), []).settings, self._world)
         return int(settings.global_batch_size(self._world.num_pipelines) * args.gradient_accumulation_steps)
 
     @override

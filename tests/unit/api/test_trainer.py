@@ -432,7 +432,6 @@ def test_a_run_continues_from_a_stock_checkpoint_or_after_a_restart(writer, monk
     [
         ("deepspeed", "zero.json"),
         ("fsdp", True),
-        ("auto_find_batch_size", True),
         ("average_tokens_across_devices", False),
         ("optim", "galore_adamw_layerwise"),
         ("save_on_each_node", True),

@@ -1,0 +1,67 @@
+"""`auto_find_batch_size`, `split_batches`, and the warning for untested versions."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+import transformers
+from torch.testing import assert_close
+
+import heturun
+from pipeline.errors import UserError
+
+pytest.importorskip("accelerate")
+pytest.importorskip("transformers", minversion="5.15")
+
+from pipeline.api.hf_trainer import checks
+from tests.helpers.unchanged_program import arguments, llama, rows
+
+
+@pytest.fixture(autouse=True)
+def in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+class SmallDevice(transformers.TrainerCallback):
+    def on_step_begin(self, args, state, control, **_):
+        if state.train_batch_size > 6:
+            raise torch.OutOfMemoryError("CUDA out of memory.")
+
+
+def finding_trainer(kind):
+    args = arguments("out", 8, auto_find_batch_size=True, save_strategy="steps", save_steps=1)
+    return kind(llama(), args, train_dataset=rows(24), callbacks=[SmallDevice()])
+
+
+def test_a_resume_keeps_the_batch_size_that_the_stock_class_has_found():
+    stock = finding_trainer(transformers.Trainer)
+    stock.train()
+    assert stock.state.train_batch_size == 6
+    resumed = finding_trainer(heturun.Trainer)
+    resumed.train("out/checkpoint-1")
+    assert_close(resumed.model.state_dict(), stock.model.state_dict())
+
+
+def test_no_rank_starts_again_alone_when_it_runs_out_of_memory():
+    with pytest.raises(UserError, match=r"step 1 needs more memory .* give more --microbatches"):
+        finding_trainer(heturun.Trainer).train()
+
+
+def test_split_batches_divides_the_batch_among_the_pipelines():
+    args = arguments("out", 8, accelerator_config={"split_batches": True})
+    assert checks.options_of(args, SimpleNamespace(num_pipelines=2))["batch_size"] == 4
+    assert sorted(checks.options_of(args, SimpleNamespace(num_pipelines=3))["batch_size"]) == [2, 3, 3]
+    with pytest.raises(UserError, match="among 9 pipelines"):
+        checks.options_of(args, SimpleNamespace(num_pipelines=9))
+
+
+@pytest.mark.parametrize(("version", "count"), [("5.9.0", 1), ("5.15.0", 0), ("5.27.9", 0), ("5.100.0.dev0", 1)])
+def test_an_untested_transformers_gets_one_warning(monkeypatch, version, count):
+    warnings = []
+    monkeypatch.setattr(checks.logger, "warning", warnings.append)
+    monkeypatch.setattr("pipeline.api.hf_trainer.trainer.transformers.__version__", version)
+    for _ in range(2):
+        heturun.Trainer(llama(), arguments("out", 8))
+    assert [version in warning for warning in warnings] == [True] * count
