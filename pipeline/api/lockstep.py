@@ -26,6 +26,7 @@ from torch.overrides import TorchFunctionMode, _get_current_function_mode, _pop_
 from typing_extensions import override
 
 from pipeline.cluster.stage_link import StageLink, json_bytes, json_value
+from pipeline.core import patches
 from pipeline.errors import PeerLost, UserError
 from pipeline.models.replay import tape
 from pipeline.models.replay.intercept import Interceptor, Unit
@@ -359,8 +360,8 @@ def _recording(unit: Unit, caches: Sequence[Any]) -> Iterator[tuple[list[Any], l
         for index, cache in enumerate(caches):
             for name in _CACHE_UPDATES:
                 if hasattr(cache, name) and name not in vars(cache):
-                    vars(cache)[name] = partial(update, index, name, getattr(cache, name))
-                    stack.callback(vars(cache).pop, name)
+                    recording = partial(update, index, name, getattr(cache, name))
+                    stack.enter_context(patches.CACHE_UPDATES.applied(cache, **{name: recording}))
         yield hook_calls, updates
 
 

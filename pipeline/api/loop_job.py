@@ -21,7 +21,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from pipeline.api.cut import prepare_for_trials, stored_weights
 from pipeline.api.final_weights import copy_weights
 from pipeline.api.fit import check_start
-from pipeline.api.job import chief_host
+from pipeline.api.job import check_may_run_again, chief_host
 from pipeline.api.loop_checkpoints import LoopCheckpoints, kept_group_options
 from pipeline.api.loop_options import check_loop_launcher
 from pipeline.api.loop_rank import EXPORT, GENERATE, LoopRank

@@ -23,7 +23,7 @@ class Patch:
         targets: the attributes, separated by spaces, each as `Owner.attribute`. The owner is only for the reader.
         reason: why heturun cannot do without the change.
         assigned_in: the files under `pipeline/` that assign the attributes themselves, instead of calling `set` or
-            `applied`. That is for code that runs for every tensor or layer.
+            `applied`. That is for frequent calls, names that are computed (`Owner.*`) and objects of C++ classes.
     """
 
     library: str
@@ -60,6 +60,13 @@ class Patch:
         self.check(owner, *values)
         for name, value in values.items():
             _assign(owner, name, value)
+
+    def mark(self, owner: object, name: str, *, reader: Callable[..., Any]) -> None:
+        """Set a flag that exists only once it is set, if the library's function `reader` still looks for it."""
+        assert name in self.attributes, f"{name} is not among {self.targets}"
+        code = inspect.unwrap(reader).__code__
+        if name in (*code.co_names, *code.co_consts):
+            vars(owner)[name] = True
 
     @contextmanager
     def applied(self, owner: object, /, **values: Any) -> Iterator[None]:

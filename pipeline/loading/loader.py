@@ -26,6 +26,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, default_collate, get_worker_info
 from torch.utils.data._utils import signal_handling
 
+from pipeline.core import patches
 from pipeline.errors import SampleReadError, UserError
 from pipeline.loading.read_retry import read_sample
 from pipeline.loading.sampler import EMPTY_KEY
@@ -207,7 +208,7 @@ def _avoid_dead_worker_lock(loader: Any) -> None:
         if shutdown:
             queues[worker].put(None)  # the end marker
 
-    loader._mark_worker_as_unavailable = mark
+    patches.DEAD_LOADER_WORKERS.set(loader, _mark_worker_as_unavailable=mark)
 
 
 def _kill_workers(loader: Any) -> None:
@@ -217,10 +218,10 @@ def _kill_workers(loader: Any) -> None:
     """
     if getattr(loader, "_shutdown", True):
         return
-    loader._shutdown = True
+    patches.DEAD_LOADER_WORKERS.set(loader, _shutdown=True)
     if loader._worker_pids_set:  # torch's SIGCHLD handler would raise at an arbitrary place
         signal_handling._remove_worker_pids(id(loader))  # type: ignore[attr-defined]
-        loader._worker_pids_set = False
+        patches.DEAD_LOADER_WORKERS.set(loader, _worker_pids_set=False)
     for worker in loader._workers:
         worker.kill()
     for worker in loader._workers:

@@ -17,6 +17,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from pipeline.core import patches
 from pipeline.models.quantised import is_packed
 from pipeline.models.replay.units import named_state
 
@@ -67,7 +68,7 @@ def replace_quantised_layers(model: nn.Module, *, noise: float) -> None:
 
     for path, layer in model.named_modules():
         if isinstance(layer, nn.Linear) and is_packed(layer, "weight"):
-            vars(layer)["forward"] = partial(forward, path, layer)
+            patches.QUANTISED_FORWARD.set(layer, forward=partial(forward, path, layer))
 
 
 def _unit_gain_radius(shape: Sequence[int]) -> float:

@@ -18,6 +18,7 @@ from torch._subclasses.fake_tensor import unset_fake_temporarily
 from torch.nn import functional
 from torch.nn.parameter import is_lazy
 
+from pipeline.core import patches
 from pipeline.models.mapped.memory import is_mapped
 from pipeline.models.quantised import is_quantised, layer_classes
 
@@ -106,6 +107,5 @@ def sketching_quantised_layers(names: dict[int, str]) -> Iterator[None]:
 
     with ExitStack() as stack:
         for kind in layer_classes() if names else ():
-            stack.callback(setattr, kind, "forward", kind.forward)
-            kind.forward = partialmethod(forward, kind.forward)
+            stack.enter_context(patches.QUANTISED_FORWARD.applied(kind, forward=partialmethod(forward, kind.forward)))
         yield

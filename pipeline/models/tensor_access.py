@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from pipeline.core import patches
 from pipeline.models.tensor_subclasses import is_wrapper
 
 # Functions that a placeholder answers as well as the real tensor.
@@ -84,10 +85,10 @@ def set_value(tensor: Tensor, value: Tensor) -> None:
         hooks, accumulation_hooks = tensor._backward_hooks, tensor._post_accumulate_grad_hooks
         # Not torch.utils.swap_tensors, which refuses a tensor with a weak reference, as an RNN's weights have.
         torch._C._swap_tensor_impl(tensor, value.data.requires_grad_(tensor.requires_grad))
-        if hooks is not None:  # assigning them registers them with autograd
-            tensor._backward_hooks = hooks
+        if hooks is not None:
+            patches.TENSOR_HOOKS.set(tensor, _backward_hooks=hooks)
         if accumulation_hooks is not None:
-            tensor._post_accumulate_grad_hooks = accumulation_hooks
+            patches.TENSOR_HOOKS.set(tensor, _post_accumulate_grad_hooks=accumulation_hooks)
 
 
 def hook_tables(tensor: Tensor) -> list[dict[int, Any]]:

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from pipeline.core import patches
 from pipeline.models.quantised import prepare_for_training
 from pipeline.stage.batchnorm import DeferredBatchNorm, defer_batch_norm, stop_deferring
 
@@ -68,7 +69,7 @@ def prepare(module: nn.Module, options: StageOptions, undo: ExitStack) -> None:
             part.sparse = False
             undo.callback(setattr, part, "sparse", True)
         if isinstance(part, nn.RNNBase):
-            vars(part)["flatten_parameters"] = _leave_in_place
+            patches.RNN_WEIGHTS.set(part, flatten_parameters=_leave_in_place)
             undo.callback(vars(part).pop, "flatten_parameters", None)
 
 
@@ -86,5 +87,5 @@ def compiler(backend: str) -> Callable[[nn.Module], Callable[..., Any]]:
     Such blocks also share one recompile limit, beyond which they would silently run uncompiled, so it is raised.
     """
     config: Any = torch._dynamo.config
-    config.recompile_limit = max(config.recompile_limit, MAX_VARIANTS)
+    patches.RECOMPILE_LIMIT.set(config, recompile_limit=max(config.recompile_limit, MAX_VARIANTS))
     return partial(torch.compile, dynamic=False, backend=backend)

@@ -42,7 +42,6 @@ from pipeline.stage.optim.bound import BoundOptimizer, OptimizerBinder
 from pipeline.stage.optim.float32_step import ParameterUpdate, step_in_float32, steps_in_float32
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import reset, state_keys
-from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.stage.recompute import ForwardState, recomputed_blocks, recomputed_units
 from pipeline.stage.rng import GENERATOR_LOCK, SeededCaller, generators_of
 from pipeline.stage.split_backward import backward_inputs
@@ -155,9 +154,7 @@ class Stage:
         leaves = self.weights.newest.leaves
         for group in self._groups:
             group["param_names"] = [self.weights.slots[i].name for i in group["slots"]]
-        self.optimizer = build_optimizer(
-            factory, [group | {"params": [leaves[i] for i in group["slots"]]} for group in self._groups]
-        )
+        self.optimizer = factory([group | {"params": [leaves[i] for i in group["slots"]]} for group in self._groups])
         self._widened = {  # slot -> the number of its group
             slot: number
             for number, group in enumerate(self._groups)

@@ -18,7 +18,6 @@ from pipeline.loading.loader import Batch, Key
 from pipeline.models.profile_file import BlockCost
 from pipeline.settings import Settings
 from pipeline.stage.optim.factory import make_optimizer
-from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.train.lr.large_batch import batches_per_update
 from pipeline.train.plan import EmulatedTiming, Task
 
@@ -97,7 +96,7 @@ def _warm_up(emulation: Emulation) -> None:
     """Run two steps, since torch's first ones take longer than an emulated step."""
     block = EmulatedBlock(emulation)
     inputs = torch.zeros(1, 2)
-    optimizer = build_optimizer(make_optimizer("sgd", learning_rate=0.1), block.parameters())
+    optimizer = make_optimizer("sgd", learning_rate=0.1)(block.parameters())
     for _ in range(2):
         block(inputs)[:, 1].mean().backward()
         optimizer.step()

@@ -27,6 +27,7 @@ from torch import nn
 from torch._subclasses.fake_tensor import unset_fake_temporarily
 from torch.nn.parameter import is_lazy
 
+from pipeline.core import patches
 from pipeline.core.plugins import bind_plugin, load_object
 from pipeline.core.registry import did_you_mean
 from pipeline.errors import UserError
@@ -171,7 +172,7 @@ def _keep_eval_modes(made: nn.Module) -> None:
     made.train()
     for part in made.modules():
         if not part.training:
-            vars(part)["train"] = MethodType(_stay_in_eval_mode, part)
+            patches.KEPT_EVAL_MODE.set(part, train=MethodType(_stay_in_eval_mode, part))
 
 
 def _stay_in_eval_mode(module: nn.Module, mode: bool = True) -> nn.Module:

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from pipeline.api.hf_trainer.trl_metrics import TrlMetrics, trl_class
 from pipeline.api.own_module import replaced
+from pipeline.core import patches
 from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.tensor_access import tensors_in
 
@@ -88,7 +89,9 @@ class TrainerLoss:
         state = self._trainer.state
         args = self._trainer.args
         max_steps = state.max_steps or max(args.max_steps, 0) or LONG_RUN_STEPS
-        return replaced(state, global_step=max_steps - 1, max_steps=max_steps, epoch=args.num_train_epochs)
+        return patches.LAST_STEP.applied(
+            state, global_step=max_steps - 1, max_steps=max_steps, epoch=args.num_train_epochs
+        )
 
     @contextmanager
     def undoing_records(self) -> Iterator[None]:
@@ -105,7 +108,7 @@ class TrainerLoss:
         ]
         before = PythonState({"": attributes, **reached.holders})
         try:
-            with replaced(self._trainer, log=lambda *args, **kwargs: self.left_out.add("log")):
+            with patches.TRAINING_LOG.applied(self._trainer, log=lambda *args, **kwargs: self.left_out.add("log")):
                 yield
         finally:
             changed = list(before.changes())

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
+from pipeline.core import patches
 from pipeline.models.replay.intercept import Unit
 from pipeline.models.replay.plan import END, Span
 
@@ -66,13 +67,8 @@ class AttributeWatch:
                 names[id(module), key] = name
                 self._note_write(name, module, value)
 
-        overridden: Any = nn.Module
-        overridden.__getattribute__, overridden.__setattr__ = read, write
-        try:
+        with patches.ATTRIBUTE_ACCESS.applied(nn.Module, __getattribute__=read, __setattr__=write):
             yield
-        finally:
-            del overridden.__getattribute__
-            overridden.__setattr__ = assign
 
     def _note_write(self, name: str, module: nn.Module, value: Any) -> None:
         position, unit = self._place()

@@ -15,6 +15,8 @@ import torch
 import torch.utils.checkpoint
 from torch import nn
 
+from pipeline.core import patches
+
 Handler = Callable[["Unit", Callable[..., Any], Any, Any], Any]  # (unit, function, args, kwargs) -> result
 Compute = Callable[["Unit", Callable[[], Any]], Any]  # runs a unit's call, and may act before and after it
 _CALL = "_compiled_call_impl"  # torch.nn.Module.__call__ prefers this attribute of an instance
@@ -37,6 +39,7 @@ class Unit:
         self._call, self._forward = partial(dispatch, self, False), partial(dispatch, self, True)
         self._own: list[tuple[str, Any, Any]] = []  # (attribute, ours, what the module had)
         self._class: Any = type(module)
+        patches.INTERCEPTED_LAYERS.check(module, _CALL)
 
     def intercept(self) -> None:
         module, attributes = self.module, vars(self.module)

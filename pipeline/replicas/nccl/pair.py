@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from pipeline.core import patches
 from pipeline.core.device_thread import DeviceThread
 
 POLL_S = 0.002
@@ -140,6 +141,7 @@ def nccl_backend(store: Any, rank: int, timeout_s: float) -> Any:
     backend: Any = dist.ProcessGroupNCCL
     options = backend.Options()
     options.config.blocking = 0
+    patches.NCCL_TIMEOUT.check(options, "_timeout")
     options._timeout = timedelta(seconds=timeout_s)
     os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(max(1, round(timeout_s))))  # bounds connecting
     with _environment(WATCHDOG_OFF):

@@ -15,6 +15,7 @@ import threading
 from types import FrameType
 
 import torch
+import torch._dynamo  # the first optimiser would import it, and keep a request waiting for seconds
 
 from pipeline.cluster.launcher_client import LauncherClient
 from pipeline.cluster.malloc_tuning import keep_freed_memory

@@ -20,7 +20,6 @@ from torch import Tensor, nn
 
 from pipeline.core.peers import Peer
 from pipeline.stage.optim.factory import make_optimizer
-from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.parameter_server.dist_async import SQUARES
 
@@ -43,7 +42,7 @@ class ShardOptimizer:
         self._kind = rules.get("async", "plain")
         self._keys: Sequence[str] = rules["keys"]
         self._w = nn.Parameter(x.clone())
-        self._optimizer = build_optimizer(make_optimizer(**rules["optimizer"]), _groups(self._w.data, rules, start))
+        self._optimizer = make_optimizer(**rules["optimizer"])(_groups(self._w.data, rules, start))
         # offset in this slice -> the parameter's start in the flat weights, which may be in an earlier slice
         self._starts = {max(0, begin - start): begin for begin, *shape in rules["parts"] if prod(shape)}
         self._updates = 0

@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from pipeline.core import patches
 from pipeline.errors import UserError
 from pipeline.models.tensor_subclasses import is_wrapper, map_inner
 from pipeline.stage.optim.checks import needs_closure
@@ -53,7 +54,7 @@ class BoundOptimizer:
         self._slot_of = {id(parameter): slot for slot, parameter in enumerate(parameters)}  # a tensor's hash is slow
         self._placed: object = None  # the `optimizer.state` whose tensors are on the stage's device
         # The schedule may advance before this worker's first step: after an overflow, or on a slow pipeline.
-        vars(optimizer)["_opt_called"] = True
+        patches.SCHEDULER_ORDER.mark(optimizer, "_opt_called", reader=LRScheduler.step)
 
     def groups(self) -> dict[int, dict[str, Any]]:
         """Return the group of each slot that is in one."""

@@ -12,12 +12,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from pipeline.errors import UserError
 from pipeline.models.global_rng import seeded
-from pipeline.models.tensor_access import without_hooks
-from pipeline.stage.optim.copies import copy_optimizer
+from pipeline.stage.optim.copies import copy_optimizer, without_global_hooks
 
 PROBE_STEPS = 6  # step-size estimators such as Prodigy's need a few to respond
 PROBE_WIDTH = 4  # the largest dimension of a stand-in parameter
@@ -75,7 +73,7 @@ def check_independent_updates(optimizer: Optimizer) -> None:
     if type(optimizer).__module__.startswith("torch.optim."):
         return
     try:
-        with without_hooks((_global_optimizer_pre_hooks, _global_optimizer_post_hooks)):
+        with without_global_hooks():
             first, second = _probe(optimizer, 1.0), _probe(optimizer, -300.0)
     except Exception:  # it runs only on a GPU or on its real shapes; any other error comes again in the first step
         return
@@ -136,7 +134,7 @@ def float16_overshoot(optimizer: Optimizer, group: int, shape: Sequence[int], de
 def _probing() -> Iterator[None]:
     """Let copies of an optimiser step without global hooks, compilation or the run's random numbers."""
     eager = torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
-    with without_hooks((_global_optimizer_pre_hooks, _global_optimizer_post_hooks)), eager, seeded(0):
+    with without_global_hooks(), eager, seeded(0):
         yield
 
 

@@ -6,16 +6,27 @@
 from __future__ import annotations
 
 import copy
+import sys
 from collections import OrderedDict, defaultdict
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from pipeline.core import patches
 from pipeline.errors import UserError
+from pipeline.models.tensor_access import without_hooks
 
 SCHEDULER_MARK = "_wrapped_by_lr_sched"  # on the `step` that a scheduler has put on an optimiser object
+
+
+def without_global_hooks() -> AbstractContextManager[None]:
+    """Return a context in which a copy can step without running the hooks that all optimisers share."""
+    module = sys.modules["torch.optim.optimizer"]
+    names = patches.GLOBAL_OPTIMIZER_HOOKS.attributes
+    return without_hooks([patches.GLOBAL_OPTIMIZER_HOOKS.original(module, name) for name in names])
 
 
 def copy_optimizer(
@@ -44,7 +55,7 @@ def copy_optimizer(
     except (TypeError, RuntimeError, copy.Error) as error:
         raise UserError(f"{problem} ({error}); leave out --launcher threads") from None
     step = partial(cls.step, twin)
-    setattr(step, SCHEDULER_MARK, True)
+    patches.SCHEDULER_ORDER.mark(step, SCHEDULER_MARK, reader=LRScheduler.step)
     vars(twin).update(attributes, step=step)
     vars(twin).update({name: OrderedDict() if fresh else copy.copy(each) for name, each in hooks.items()})
     return twin, scheduler

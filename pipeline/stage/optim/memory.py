@@ -13,18 +13,15 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 from torch.utils._pytree import tree_leaves
 
 from pipeline.core.log import get_logger
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.memory_terms import NO_SCRATCH, StepScratch
 from pipeline.models.memory_tracker import LiveBytes, stored_bytes
-from pipeline.models.tensor_access import without_hooks
 from pipeline.stage.optim.base import OptimizerFactory
-from pipeline.stage.optim.copies import copy_optimizer
+from pipeline.stage.optim.copies import copy_optimizer, without_global_hooks
 from pipeline.stage.optim.float32_step import ParameterUpdate, step_in_float32, steps_in_float32
-from pipeline.stage.optim.unwrapped_step import build_optimizer
 
 logger = get_logger(__name__)
 
@@ -46,7 +43,7 @@ def built_in(factory: OptimizerFactory) -> Build:
     """Return the builder of a built-in optimiser, which steps as a stage steps it."""
 
     def build(named: Named) -> Optimizer:
-        optimizer = build_optimizer(factory, named)
+        optimizer = factory([{"params": list(named)}])
         if steps_in_float32(optimizer, named[0][1]):
             vars(optimizer)["step"] = partial(_first_sliced_step, optimizer, named)
         return optimizer
@@ -94,7 +91,7 @@ def measure_optimizer(groups: Sequence[tuple[Build, Named]], trained: int, devic
         return OptimizerMemory(0.0)
     eager = torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
     try:
-        with eager, kept_generators(device), without_hooks((_global_optimizer_pre_hooks, _global_optimizer_post_hooks)):
+        with eager, kept_generators(device), without_global_hooks():
             state = sum(size * _state(*first[key], device) for key, size in sizes.items()) / max(1, trained)
             largest = max(first.values(), key=lambda each: each[2].numel())
             one, two, three = (_scratch(*largest, device, count) for count in (1, 2, 3))

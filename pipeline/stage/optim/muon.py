@@ -9,7 +9,6 @@ The factor on o gives the update the size of AdamW's (Liu et al., 2025), so both
 from __future__ import annotations
 
 from collections.abc import Collection
-from functools import partial
 from typing import Any
 
 import torch
@@ -18,7 +17,6 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from pipeline.stage.optim.base import state_dtype
-from pipeline.stage.optim.unwrapped_step import build_optimizer
 
 MATRIX_MOMENTA, OTHER_MOMENTA = ("momentum_buffer",), ("exp_avg", "exp_avg_sq")
 
@@ -44,9 +42,10 @@ class MuonWithAdamW(Optimizer):
     ) -> None:
         super().__init__(params, {"lr": lr, "weight_decay": weight_decay, "fused": fused})
         self._hidden = hidden
-        muon = partial(torch.optim.Muon, momentum=momentum, adjust_lr_fn="match_rms_adamw")
-        self._muon = build_optimizer(muon, [{"params": []}])
-        self._adamw = build_optimizer(partial(torch.optim.AdamW, betas=betas, eps=eps, fused=fused), [{"params": []}])
+        self._muon: torch.optim.Optimizer = torch.optim.Muon(
+            [{"params": []}], momentum=momentum, adjust_lr_fn="match_rms_adamw"
+        )
+        self._adamw = torch.optim.AdamW([{"params": []}], betas=betas, eps=eps, fused=fused)
 
     @torch.no_grad()
     @override

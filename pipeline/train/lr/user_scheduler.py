@@ -22,8 +22,9 @@ from fractions import Fraction
 from functools import cached_property
 from typing import Annotated, Any, NamedTuple
 
-from torch.optim.lr_scheduler import CosineAnnealingLR, OneCycleLR, ReduceLROnPlateau
+from torch.optim.lr_scheduler import CosineAnnealingLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
+from pipeline.core import patches
 from pipeline.core.agreement import Fold
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
@@ -234,7 +235,7 @@ class UserLRScheduler(ValuesOnly):
             decode(built_state, like=self._scheduler)
             for group, options in zip(self._optimizer.param_groups, decode(built_groups), strict=True):
                 group.update(options)
-            vars(self._optimizer)["_opt_called"] = True  # else torch warns of a step before the optimiser's
+            patches.SCHEDULER_ORDER.mark(self._optimizer, "_opt_called", reader=LRScheduler.step)
             self._steps = 0
             first_update = 0 if self._is_endless else schedule.shift
             self._progress = Pace(first_update)

@@ -55,7 +55,6 @@ from pipeline.replicas.host_reduce.rendezvous import HostRendezvous
 from pipeline.replicas.reducer import DEFAULT_BUCKET_BYTES, GradientReducer
 from pipeline.settings import Settings
 from pipeline.stage.optim.gradient_stash import GradientStash
-from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.stage.weights import Weights
 from pipeline.train.checks.output_paths import Output, check_outputs_writable
 from pipeline.train.checks.precision import warn_of_emulated_bfloat16
@@ -203,7 +202,7 @@ def _one_pass(settings: Settings, task: Task, device: torch.device) -> Callable[
     )
     if optimizer is GradientStash:  # servers make the updates
         return once
-    return partial(once, make_step=lambda parameters: build_optimizer(optimizer, parameters).step)
+    return partial(once, make_step=lambda parameters: optimizer(parameters).step)
 
 
 def rounds(places: Sequence[tuple[str, str]]) -> list[list[int]]:

@@ -43,7 +43,6 @@ from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.stage.optim.memory import Build, Named, OptimizerMemory, built_in, groups_of, measure_optimizer
 from pipeline.stage.optim.plugin import PluginOptimizer
 from pipeline.stage.optim.state import max_momenta
-from pipeline.stage.optim.unwrapped_step import build_optimizer
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.sync.config import SyncConfig
 from pipeline.sync.factory import momentum_before_compression
@@ -82,7 +81,7 @@ def num_moments(settings: SyncConfig) -> int:
     """Return the number of state values per weight of the optimiser that the settings name."""
     if momentum_before_compression(settings):  # the synchroniser keeps it in the optimiser's place
         return int(settings.momentum > 0)
-    optimizer = build_optimizer(make_optimizer_factory(settings), [nn.Parameter(torch.zeros(1))])
+    optimizer = make_optimizer_factory(settings)([nn.Parameter(torch.zeros(1))])
     return max_momenta(optimizer)
 
 

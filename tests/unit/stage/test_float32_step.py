@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from pipeline.stage.optim.unwrapped_step import build_optimizer
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -12,7 +13,6 @@ from pipeline.stage.optim import float32_step
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.optim.float32_step import ParameterUpdate, step_in_float32
 from pipeline.stage.optim.rounding import PERIOD, rounding_seed
-from pipeline.stage.optim.unwrapped_step import build_optimizer
 
 NOISE_ORDER = torch.randperm(PERIOD, generator=torch.Generator().manual_seed(0))
 
