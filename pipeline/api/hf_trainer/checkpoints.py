@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -42,8 +43,15 @@ class CheckpointMixin(TrainerBase):
             return super()._save(output_dir, state_dict)
         directory = Path(self.args.output_dir if output_dir is None else output_dir)
         path = directory if hasattr(self.model, "save_pretrained") else directory / SAFE_WEIGHTS_NAME
-        self._running.export(path, processing_class=False)
-        self._follow_main()
+        job = self._running
+        if job.state.is_whole:
+            job.saving.export(self.model, path, more_files=partial(self._save_beside_weights, directory))
+        else:
+            job.export(path, processing_class=False)
+            self._follow_main()
+            self._save_beside_weights(directory)
+
+    def _save_beside_weights(self, directory: Path) -> None:
         if self.args.should_save:
             processor = self.processing_class or getattr(self.data_collator, "tokenizer", None)
             if processor is not None:
