@@ -36,7 +36,8 @@ EPILOG = """example:
   heturun join w0:7000 --key-file job.key -- python3 train.py --data /mnt/data     on any host with a copy of the key
 
 COMMAND must have the job's model, data and options; its paths may differ. The launcher chooses the layout.
-It may start before the launcher, and waits for a new one if that is stopped or lost.
+If the launcher has --relay, this host needs no open port: give the launcher's public address and mapped port.
+This host may start before the launcher, and waits for a new one if that is stopped or lost.
 SIGTERM or a closed terminal makes this host leave after a snapshot, and Ctrl-C at once.
 """
 

@@ -249,7 +249,10 @@ def _why_in_clear(options: Mapping[str, Any]) -> str | None:
     """Return why a job that requires encryption cannot use another host, if it cannot."""
     if options["--require-encryption"] != "given" or options[TUNNEL_VARIABLE] == "given" or options["elastic"]:
         return None
-    return f"--require-encryption: all-reduce between hosts needs a tunnel; start all hosts with {TUNNEL_VARIABLE}=wg0"
+    return (
+        f"--require-encryption: all-reduce between hosts needs a tunnel; start all hosts with {TUNNEL_VARIABLE}=wg0, "
+        "or the launcher with --relay"
+    )
 
 
 def difference(job: Identity, own: Identity) -> str | None:

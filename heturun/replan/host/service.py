@@ -270,7 +270,10 @@ class HostService:
                     self._admitted = True
                     self._obeying = True
                     self._called = None
-                    self._note(f"joined the job of {channel.peer_address} as {message['name']}")
+                    joined = f"joined the job of {channel.peer_address} as {message['name']}"
+                    if self._network.is_relayed:
+                        joined += ", through its relay"
+                    self._note(joined)
                 while self._obeying and not self._warnings.empty():
                     channel.send({"type": "warning", "text": self._warnings.get()})
         self._channel = None
