@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 import torch
-from pipeline.stage.optim.unwrapped_step import build_optimizer
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -29,7 +28,7 @@ def mixed_weights(dtype, rows=75):
 
 def optimiser_of(name, weights):
     groups = [{"params": weights[::2]}, {"params": weights[1::2], "weight_decay": 0.0}]
-    optimizer = build_optimizer(make_optimizer(name, learning_rate=0.01, weight_decay=0.1), groups)
+    optimizer = make_optimizer(name, learning_rate=0.01, weight_decay=0.1)(groups)
     optimizer.step()  # without gradients, as a stage does; Muon makes its state here
     return optimizer
 
