@@ -101,8 +101,7 @@ class Generation:
         model = self._model
         if not isinstance(model, nn.Module) or not (method or hasattr(model, "generate")):
             raise UserError(f"{type(model).__name__} has no generate method; give it one, or use a model that has")
-        if self._link is not None:
-            self._meet(self._link, fingerprint(args, kwargs), join_export)
+        self.meet(args, kwargs, join_export)
         device = self._device or next((tensor.device for tensor in model.parameters()), torch.device("cpu"))
         inputs = tensors_in((args, kwargs))
         model_class: Any = type(model)
@@ -123,6 +122,11 @@ class Generation:
         if inputs and isinstance(result, Tensor):
             return result.to(inputs[0].device)
         return result
+
+    def meet(self, args: Sequence[Any], kwargs: Mapping[str, Any], join_export: Callable[[], object]) -> None:
+        """Wait until all stages are about to call the model with these arguments; raises as a call does."""
+        if self._link is not None:
+            self._meet(self._link, fingerprint(args, kwargs), join_export)
 
     def _meet(self, link: StageLink, arguments: int, join_export: Callable[[], object]) -> None:
         """Wait until all stages have called `generate` with the same arguments, and join their exports meanwhile."""

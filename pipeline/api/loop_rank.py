@@ -80,6 +80,7 @@ class LoopRank:
     ) -> None:
         settings = decisions.settings
         self.data = data
+        self.keeps_borrowed_weights = False  # set while no weight changes, so that they need not be sent again
         self._model = model
         self._world = world
         self._on_meta = stored is not None
@@ -171,6 +172,8 @@ class LoopRank:
 
     def hide_borrowed_weights(self) -> None:
         """Release the tied weights that another stage trains: their owner sends them again before they are used."""
+        if self.keeps_borrowed_weights:
+            return
         stage = self.trainer.stage
         owners = {tie.owner_name: tie.owner for tie in stage.ties if not tie.frozen}
         for loan in stage.borrowed:

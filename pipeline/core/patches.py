@@ -279,6 +279,17 @@ LAST_STEP = Patch(
     "TrainerState.global_step TrainerState.max_steps TrainerState.epoch",
     "A loss is also tested as at the end of training, since the weight of a term may start at 0.",
 )
+DPO_REFERENCE = Patch(
+    "trl",
+    "DPOTrainer.precompute_ref_logps DPOTrainer.ref_model dpo_trainer.use_adapter "
+    "dpo_trainer.disable_gradient_checkpointing",
+    "The loss would call the model a second time for the reference, and the last stage would need all layers.",
+)
+DPO_PRECOMPUTE = Patch(
+    "trl",
+    "DPOTrainer._precompute_ref_logps",
+    "The constructor would run the whole model on every rank.",
+)
 TRL_RECORDS = Patch(
     "trl",
     "Trainer._metrics Trainer._total_train_tokens",
@@ -291,6 +302,12 @@ MAIN_METRICS = Patch(
     "transformers",
     "Trainer.evaluate Trainer.predict",
     "All ranks must act on the same metrics, including those that a subclass adds after heturun's override.",
+)
+EVALUATION_IN_PARTS = Patch(
+    "transformers",
+    "Trainer.prediction_step Trainer.preprocess_logits_for_metrics Trainer._prepare_inputs "
+    "Trainer._get_num_items_in_batch Trainer.log",
+    "A step and the preprocessing of its logits run once per micro-batch, and end on the last stage only.",
 )
 SHARED_EVALUATION = Patch(
     "transformers",

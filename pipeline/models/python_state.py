@@ -50,7 +50,7 @@ class Reachable:
     Attributes:
         holders: name -> a container, a variable, a closure cell or a random generator. A module's attributes have the
             module's path as their name, and its parameters, buffers and submodules the path with "._buffers" and so on.
-        tensors, modules: id -> (name, object).
+        tensors, arrays, modules: id -> (name, object).
     """
 
     def __init__(
@@ -64,6 +64,7 @@ class Reachable:
     ) -> None:
         self.holders: dict[str, Any] = {}
         self.tensors: dict[int, tuple[str, Tensor]] = {}
+        self.arrays: dict[int, tuple[str, np.ndarray[Any, Any]]] = {}
         self.modules: dict[int, tuple[str, nn.Module]] = {}
         self._functions, self._libraries = functions, libraries
         self._data: set[int] = set()  # the ids of objects of libraries that are looked into
@@ -89,6 +90,8 @@ class Reachable:
                 self._hold(name, value)
                 items = value.items() if isinstance(value, dict) else enumerate(value)
                 yield from ((f"{name}[{key!r:.40}]", each) for key, each in items if type(each) not in _SCALARS)
+        elif type(value) is np.ndarray:
+            self.arrays[id(value)] = name, value
         elif isinstance(value, Tensor):
             self.tensors[id(value)] = name, value
             yield from self._visit_object(name, value) if isinstance(value, nn.Parameter) and not value.is_meta else ()

@@ -76,6 +76,11 @@ class GlobalBatch:
             self.size = 1 if rows is None else rows.size
             self.is_divisible = rows is not None and rows.divisible
 
+    @property
+    def has_rows(self) -> bool:
+        """Whether it has one row per sample, so that a part of it need not be collated anew."""
+        return self.is_divisible and self._kept is None
+
     def part(self, rows: Sequence[int]) -> dict[str, Any]:
         """Return the batch of these samples; after the last comes the first again."""
         if rows == range(self.size):

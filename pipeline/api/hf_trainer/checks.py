@@ -68,7 +68,6 @@ _NEEDS_OFF = {  # argument -> why it must not be set
     "save_on_each_node": "the stages write one checkpoint together, to a shared file system",
     "torch_compile_mode": "stages are compiled with the defaults of torch.compile",
     "debug": "its hooks read the weights of all layers",
-    "precompute_ref_log_probs": "it runs the whole model on one device",
     "activation_offloading": "it expects each backward right after its forward",
 }
 _NEEDS_ON = {

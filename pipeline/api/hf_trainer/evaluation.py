@@ -1,4 +1,4 @@
-"""The evaluation of `heturun.Trainer`: Trainer's own code, on a model whose methods run through the stages."""
+"""The evaluation of `heturun.Trainer`: Trainer's own loop on every rank, whose steps run through the stages."""
 
 from __future__ import annotations
 
@@ -11,11 +11,14 @@ from typing import Any
 
 import transformers
 from accelerate.utils import send_to_device
+from torch import nn
 from transformers.trainer_utils import has_length
 from typing_extensions import override
 
 from pipeline.api.hf_trainer.base import TrainerBase
 from pipeline.api.hf_trainer.evaluation_batches import EvaluationBatches
+from pipeline.api.hf_trainer.evaluation_steps import EvaluationSteps
+from pipeline.api.hf_trainer.trl_metrics import trl_class
 from pipeline.api.own_module import replaced
 from pipeline.core import patches
 from pipeline.models.global_rng import kept_generators
@@ -27,6 +30,7 @@ class EvaluationMixin(TrainerBase):
     def __init__(self, *more: Any, **named: Any) -> None:
         self._evaluation_loops = 0  # that have run
         self._will_share_metrics = False
+        self._evaluation_steps: EvaluationSteps | None = None  # of the loop that is running
         super().__init__(*more, **named)
         self._wrap_evaluation("evaluate")
         self._wrap_evaluation("predict")
@@ -87,6 +91,8 @@ class EvaluationMixin(TrainerBase):
         batches: Any = EvaluationBatches(dataloader, job.batch_group)
         with job.evaluating(), ExitStack() as stack:
             stack.callback(setattr, self.callback_handler, "eval_dataloader", dataloader)  # one rank may read this
+            if job.is_split or job.loop.batch.max_microbatches > 1:
+                stack.enter_context(self._stepping_through_the_stages())
             if self._may_share(dataloader):
                 stack.enter_context(self._predicting_ahead(batches, loss_only, ignore_keys))
             output: Any = super().evaluation_loop(batches, description, loss_only, ignore_keys, metric_key_prefix)
@@ -96,9 +102,35 @@ class EvaluationMixin(TrainerBase):
         self._follow_main()
         return output
 
+    @contextmanager
+    def _stepping_through_the_stages(self) -> Iterator[None]:
+        """Give the steps of the loop in the body to `EvaluationSteps`."""
+        job = self._running
+        steps = EvaluationSteps(self, job)
+        step = self.prediction_step
+        libraries = (EvaluationMixin, transformers.Seq2SeqTrainer, trl_class(self) or EvaluationMixin)
+        with replaced(self, _evaluation_steps=steps), ExitStack() as stack:
+            if any(getattr(step, "__func__", None) is library.prediction_step for library in libraries):
+                stack.enter_context(job.passes.with_fixed_weights())
+                replacement = partial(steps.library_step, step, self.preprocess_logits_for_metrics)
+                stack.enter_context(patches.EVALUATION_IN_PARTS.applied(self, preprocess_logits_for_metrics=None))
+            else:
+                replacement = partial(steps.own_step, step)
+            stack.enter_context(patches.EVALUATION_IN_PARTS.applied(self, prediction_step=replacement))
+            yield
+
+    @override
+    def prediction_step(
+        self, model: nn.Module, inputs: Any, prediction_loss_only: bool, ignore_keys: list[str] | None = None
+    ) -> Any:
+        step = super().prediction_step
+        if self._evaluation_steps is None:
+            return step(model, inputs, prediction_loss_only, ignore_keys=ignore_keys)
+        return self._evaluation_steps.inherited_step(step, model, inputs, prediction_loss_only, ignore_keys)
+
     def _may_share(self, loader: Any) -> bool:
         """Whether the pipelines may divide an evaluation: none may be lost, and no subclass sees the batches."""
-        steps = (transformers.Trainer.prediction_step, transformers.Seq2SeqTrainer.prediction_step)
+        steps = (EvaluationMixin.prediction_step, transformers.Seq2SeqTrainer.prediction_step)
         is_stock = type(self).prediction_step in steps and type(self).compute_loss is transformers.Trainer.compute_loss
         has_peers = self._world.num_pipelines > 1 and not self._running.settings.elastic
         return is_stock and has_peers and has_length(loader) and not self.args.batch_eval_metrics

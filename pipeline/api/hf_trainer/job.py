@@ -18,9 +18,10 @@ from pipeline.api.hf_trainer.batches import GlobalBatch, Step, microbatch
 from pipeline.api.hf_trainer.checks import options_of
 from pipeline.api.hf_trainer.differing_data import SEED_REMEDY, TrainingData
 from pipeline.api.hf_trainer.exchange import BatchGroup, sendable
+from pipeline.api.hf_trainer.forward_passes import ForwardPasses
 from pipeline.api.hf_trainer.gradients import UpdateGradients
 from pipeline.api.hf_trainer.loss import TrainerLoss
-from pipeline.api.hf_trainer.loss_mean import Mean, MeanTest
+from pipeline.api.hf_trainer.loss_mean import LossKind, Mean, MeanTest
 from pipeline.api.hf_trainer.model_methods import ModelMethods
 from pipeline.api.hf_trainer.peers import Peers
 from pipeline.api.hf_trainer.updates import Updates
@@ -52,7 +53,7 @@ class TrainerJob:
     """One rank of a Trainer's job. Unless noted, all ranks call each method.
 
     Attributes:
-        peers: exists once the job has started.
+        peers, loss_kind: exist once the job has started.
         is_mid_training: whether an update has been made since the last training ended.
     """
 
@@ -88,6 +89,7 @@ class TrainerJob:
         self.methods = ModelMethods(self.loop, self.state, self.saving, self.call)
         self.is_mid_training = False
         self._until_closed = ExitStack()
+        self.passes = ForwardPasses(self.loop)
         self.gradients = UpdateGradients(self.loop)
         with logging_rank(world.rank):
             logger.info(describe_batch(model, settings, world, accumulate=self._accumulate))
@@ -158,8 +160,15 @@ class TrainerJob:
             self.state.connect()
             self.peers = Peers(self.loop)
             mean = Mean[self.peers.of_main(mean.name)]
+            self.loss_kind = LossKind(mean=mean, count=test.count_of(mean), labels=test.labels, has_rows=batch.has_rows)
             self._updates = Updates(
-                self.loop, self.loss, self.peers, test, mean, accumulate=self._accumulate, must_split=self._must_split
+                self.loop,
+                self.loss,
+                self.peers,
+                self.passes,
+                self.loss_kind,
+                accumulate=self._accumulate,
+                must_split=self._must_split,
             )
         self._running.append(self)
         if self.is_split:
@@ -177,12 +186,19 @@ class TrainerJob:
             items = count_items(inputs)
             return microbatch(inputs, items=None if items is None else max(1.0, float(items)))
 
-        example = as_microbatch(batch.example(count))
-        data = prepare_own_batches(self.model, [example], loss=self.loss, count=lambda part: part["weight"])
-        samples = data.batches.with_samples(
-            lambda size: as_microbatch(batch.part(range(size if batch.is_divisible else batch.size)))
+        reference = self.loss.reference
+
+        def sample(size: int) -> dict[str, Any]:
+            inputs = batch.part(range(size if batch.is_divisible else batch.size))
+            return as_microbatch(inputs if reference is None else reference.for_measuring(inputs))
+
+        example = batch.example(count)
+        if reference is not None:
+            example = reference.for_example(example, self.world.device)
+        data = prepare_own_batches(
+            self.model, [as_microbatch(example)], loss=self.loss, count=lambda part: part["weight"]
         )
-        return replace(data, batches=samples)
+        return replace(data, batches=data.batches.with_samples(sample))
 
     def update(self, step: Step, data: TrainingData) -> float:
         """Make one update, and return the loss of the global batches; the same on all ranks."""

@@ -10,10 +10,12 @@ import inspect
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cached_property
 from typing import Any
 
 from torch import Tensor, nn
 
+from pipeline.api.hf_trainer.dpo import Reference, reference_of
 from pipeline.api.hf_trainer.trl_metrics import TrlMetrics, trl_class
 from pipeline.api.own_module import replaced
 from pipeline.core import patches
@@ -43,6 +45,29 @@ class TrainerLoss:
         self._inherited = inherited
         self._collected: dict[int, dict[str, float]] | None = None
 
+    @cached_property
+    def reference(self) -> Reference | None:
+        """DPO's reference, if the micro-batches bring its results along."""
+        return reference_of(self._trainer)
+
+    def own_code(self) -> dict[str, Any]:
+        """Return, by name, what a custom loss may use: the script's class, its attributes, and its functions."""
+        trainer = self._trainer
+        code = {f"self.{name}": value for name, value in self._attributes_of_subclass().items()}
+        code[type(trainer).__name__] = type(trainer)
+        code["compute_loss"] = getattr(trainer.compute_loss, "__func__", trainer.compute_loss)
+        code["compute_loss_func"] = trainer.compute_loss_func
+        return code
+
+    def other_models(self) -> list[nn.Module]:
+        """Return the models in the trainer's attributes that it does not train, such as a teacher."""
+        trainer = self._trainer
+        return [value for value in vars(trainer).values() if value is not trainer.model and _is_model(value)]
+
+    def _attributes_of_subclass(self) -> dict[str, Any]:
+        attributes = vars(self._trainer).items()
+        return {name: value for name, value in attributes if name not in self._inherited and not _is_model(value)}
+
     @property
     def stated_mean(self) -> Any:
         """What the user says that the loss is a mean over, if anything."""
@@ -70,7 +95,8 @@ class TrainerLoss:
                 inputs.setdefault("decoder_input_ids", inputs["input_ids"])
             return next(output for output in tensors_in(model(**inputs)) if output.is_floating_point()).mean()
         taking_metrics = nullcontext() if self.trl_metrics is None else self.trl_metrics.taking()
-        with taking_metrics as metrics, trainer.compute_loss_context_manager():
+        with_reference = nullcontext() if self.reference is None else self.reference.supplying(model, inputs)
+        with with_reference, taking_metrics as metrics, trainer.compute_loss_context_manager():
             loss = trainer.compute_loss(model, inputs, num_items_in_batch=batch.get("items"))
         if metrics and self._collected is not None:
             self._collected[int(batch["number"])] = metrics
@@ -97,10 +123,7 @@ class TrainerLoss:
     def undoing_records(self) -> Iterator[None]:
         """Restore the attributes of the trainer's subclass after the body, and keep it from logging."""
         attributes = vars(self._trainer)
-        of_subclass = {
-            name: value for name, value in attributes.items() if name not in self._inherited and not _is_model(value)
-        }
-        reached = Reachable(None, of_subclass, functions=False)
+        reached = Reachable(None, self._attributes_of_subclass(), functions=False)
         scalars = [
             (name, tensor, tensor._version, tensor.detach().clone())
             for name, tensor in reached.tensors.values()

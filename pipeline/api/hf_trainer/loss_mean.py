@@ -73,6 +73,22 @@ class Mean(Enum):
     NONE = "not a mean over its labels or samples"
 
 
+@dataclass(frozen=True, kw_only=True)
+class LossKind:
+    """What the start of a job has found out about its loss.
+
+    Attributes:
+        count: what weights the parts of a batch; None for their samples.
+        labels: counts the labels of a batch; None if it has none to count.
+        has_rows: whether a batch has one row per sample, unlike pairs of answers and packed sequences.
+    """
+
+    mean: Mean
+    count: Count | None
+    labels: Count | None
+    has_rows: bool
+
+
 _STATED = {"labels": Mean.LABELS, "samples": Mean.SAMPLES, "none": Mean.NONE}
 
 

@@ -44,6 +44,9 @@ class ModelMethods:
 
     Args:
         call: returns the context of a call of the job; see `TrainerJob.call`.
+
+    Attributes:
+        pipelined_forward: set in an evaluation: (forward, args, kwargs) -> its result, or None to run it in lockstep.
     """
 
     def __init__(
@@ -54,6 +57,7 @@ class ModelMethods:
         self._state = state
         self._saving = saving
         self._call = call
+        self.pipelined_forward: Method | None = None
         self._methods = ExitStack()  # restores the model's methods
         self._depth = 0  # how many calls are under way
         self._has_notified = False
@@ -156,6 +160,11 @@ class ModelMethods:
 
     def _through_stages(self, name: str, method: Method, args: Any, kwargs: Any) -> Any:
         generation = self._loop.started.generation
+        if name == "forward" and self.pipelined_forward is not None:
+            generation.meet(args, kwargs, self._join_export)
+            result = self.pipelined_forward(method, args, kwargs)
+            if result is not None:
+                return result
         if name == "forward":
             return generation(args, kwargs, join_export=self._join_export, method=method)
         with self._call():

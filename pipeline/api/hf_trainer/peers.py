@@ -44,7 +44,7 @@ class Peers:
     def __init__(self, loop: LoopJob) -> None:
         self._loop = loop
         self._world = loop.world
-        self._has_warned: set[str] = set()
+        self._printed: set[str] = set()
         self.batch_group = self._make_batch_group()
 
     def _make_batch_group(self) -> BatchGroup:
@@ -56,10 +56,17 @@ class Peers:
 
     def warn_once(self, text: str) -> None:
         """Print a warning on the main rank, unless it has been printed."""
-        if text not in self._has_warned:
-            self._has_warned.add(text)
+        if text not in self._printed:
+            self._printed.add(text)
             with logging_rank(0 if self._loop.is_main else -1):
                 logger.warning(f"warning: {text}")
+
+    def inform_once(self, text: str) -> None:
+        """Likewise for a line that is no warning."""
+        if text not in self._printed:
+            self._printed.add(text)
+            with logging_rank(0 if self._loop.is_main else -1):
+                logger.info(text)
 
     def agree(self, record: Record) -> Record:
         """Return the fold of the live ranks' records."""

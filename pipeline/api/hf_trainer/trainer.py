@@ -8,6 +8,7 @@ and `transformers.Trainer`, so overrides that call `super()` reach it. Its own o
     evaluation.py     `evaluate` and `predict`
     checkpoints.py    saving, resuming and snapshots
     whole/mixin.py    the whole model between these calls
+    dpo_precompute.py DPO's `precompute_ref_log_probs`
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ from typing import Any, TypeVar
 import transformers
 
 from pipeline.api.hf_trainer import checks
+from pipeline.api.hf_trainer.dpo_precompute import PrecomputeMixin
 from pipeline.api.hf_trainer.identity import describe_trainer
 from pipeline.api.hf_trainer.loss import TrainerLoss
 from pipeline.api.hf_trainer.trl_metrics import trl_class
-from pipeline.api.hf_trainer.whole.mixin import WholeModelMixin
 from pipeline.api.job import report_uncaught_errors
 from pipeline.api.options import resolve_options
 from pipeline.core.log import logging_rank
@@ -33,7 +34,7 @@ from pipeline.replan.job_identity import identify_trainer
 T = TypeVar("T", bound=type)
 
 
-class Trainer(WholeModelMixin):
+class Trainer(PrecomputeMixin):
     """`transformers.Trainer` on the stages and pipelines of a heturun job, or in one process. All ranks use it alike.
 
     `per_device_train_batch_size` is the batch size of a pipeline.

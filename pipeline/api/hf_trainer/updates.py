@@ -12,9 +12,10 @@ from typing import NamedTuple
 from pipeline.api.hf_trainer.batches import Division, Part, Step, shares
 from pipeline.api.hf_trainer.differing_data import TrainingData, Verdict, judge
 from pipeline.api.hf_trainer.exchange import digest
+from pipeline.api.hf_trainer.forward_passes import ForwardPasses
 from pipeline.api.hf_trainer.gradients import UpdateGradients
 from pipeline.api.hf_trainer.loss import TrainerLoss
-from pipeline.api.hf_trainer.loss_mean import Mean, MeanTest
+from pipeline.api.hf_trainer.loss_mean import LossKind, Mean
 from pipeline.api.hf_trainer.peers import Peers
 from pipeline.api.hf_trainer.step_report import StepReport
 from pipeline.api.hf_trainer.trl_metrics import MetricTerms, Numbers, sizes_of
@@ -43,7 +44,6 @@ class Updates:
     """Makes the updates of a job that has started; all ranks call each method.
 
     Args:
-        test: has run, and has found `mean` on the main rank.
         accumulate: the batches of a full update.
         must_split: whether the user has asked for micro-batches, even if they change the loss.
 
@@ -57,8 +57,8 @@ class Updates:
         loop: LoopJob,
         loss: TrainerLoss,
         peers: Peers,
-        test: MeanTest,
-        mean: Mean,
+        passes: ForwardPasses,
+        kind: LossKind,
         *,
         accumulate: int,
         must_split: bool,
@@ -69,17 +69,18 @@ class Updates:
         self._world = loop.world
         self._loss = loss
         self._peers = peers
-        self._mean = mean
-        self._labels = test.labels
-        self._division = Division(test.count_of(mean), min_samples=loop.worker.least_samples)
+        self._passes = passes
+        self._mean = kind.mean
+        self._labels = kind.labels
+        self._division = Division(kind.count, min_samples=loop.worker.least_samples)
         self._accumulate = accumulate
         self._must_split = must_split
         self._microbatch_numbers = itertools.count()
         self._compared_data: TrainingData | None = None
         self._verdict: Verdict | None = None  # on those data, if they differ between the ranks
         loop.worker.max_microbatches = loop.batch.max_microbatches * accumulate
-        if self._divides_batches and loss.has_labels and mean not in (Mean.NONE, Mean.ROUTER):
-            logger.info(f"the loss of a batch is {mean.value}; if not, set trainer.loss_is_mean_over")
+        if self._divides_batches and loss.has_labels and kind.mean not in (Mean.NONE, Mean.ROUTER):
+            logger.info(f"the loss of a batch is {kind.mean.value}; if not, set trainer.loss_is_mean_over")
 
     @property
     def _divides_batches(self) -> bool:
@@ -97,6 +98,8 @@ class Updates:
         if data is not self._compared_data:
             self._compare_data(data, step)
         parts = self._own_parts(step)
+        if self._loss.reference is not None:
+            self._loss.reference.complete(self._passes, [part.microbatch for part in parts])
         weighed = loop.started.data.weigh([(part.microbatch, part.samples) for part in parts])
         inputs, weights = zip(*weighed, strict=True)
         gradients.keep_next()

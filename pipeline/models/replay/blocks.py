@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from typing import Any
 
 import torch
@@ -26,7 +26,7 @@ from pipeline.models.replay.batch import BatchFormat, Loss
 from pipeline.models.replay.chunked_head import ChunkedHead
 from pipeline.models.replay.intercept import Compute, Unit, UnitSeeds
 from pipeline.models.replay.meta import Stored
-from pipeline.models.replay.outputs import active_recorder, with_recording
+from pipeline.models.replay.outputs import active_recorder, outputs_are_needed, with_recording
 from pipeline.models.replay.plan import EXTRA_STATE, Plan
 from pipeline.models.replay.redirect import GpuRedirect
 from pipeline.models.replay.released import Released, give_value, release, release_other_stages
@@ -382,9 +382,17 @@ class Segment:
 
     def __call__(self, inputs: Tensors, seeds: UnitSeeds | None = None) -> Tensors:
         """Return the next stage's inputs, or the loss and the metrics; see `Run`."""
+        recorder = active_recorder()
+        if recorder is None:
+            return self._run(inputs, seeds)
+        received = inputs if self._blocks.start else ()
+        is_last = self._blocks.stop == len(self.instance.plan.starts)
+        return recorder.run_stage(partial(self._run, inputs, seeds), received, is_last=is_last)
+
+    def _run(self, inputs: Tensors, seeds: UnitSeeds | None) -> Tensors:
         instance, recipe = self.instance, self.instance.recipe
         instance.before_forward()
-        defers = self._blocks.stop == len(instance.plan.starts) and active_recorder() is None
+        defers = self._blocks.stop == len(instance.plan.starts) and not outputs_are_needed()
         with self._redirect(), recipe.head.deferring(instance.model) if defers else nullcontext():
             if self._shell is None:
                 batch, loss = recipe.batches.unflatten(inputs), with_recording(recipe.loss)

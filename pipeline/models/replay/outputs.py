@@ -70,8 +70,14 @@ class Labels:
 
 
 def active_recorder() -> OutputRecorder | None:
-    """Return the recorder of the evaluation that this thread is running, if that needs the model's outputs."""
+    """Return the recorder of the evaluation that this thread is running, if it has one."""
     return _active.get()
+
+
+def outputs_are_needed() -> bool:
+    """Return whether this thread runs an evaluation whose recorder `needs_outputs`."""
+    recorder = active_recorder()
+    return recorder is not None and recorder.needs_outputs
 
 
 def with_recording(loss: Loss) -> Loss:
@@ -93,7 +99,10 @@ class OutputRecorder:
     Attributes:
         has_loss: false once a batch had no labels.
         error: the first failure to record. It is kept, so that no stage is left waiting.
+        needs_outputs: whether the last stage must have all that the model returns, and not only what the loss reads.
     """
+
+    needs_outputs = True
 
     def __init__(
         self,
@@ -122,6 +131,10 @@ class OutputRecorder:
             yield
         finally:
             _active.reset(token)
+
+    def run_stage(self, run: Callable[[], Tensors], received: Tensors, *, is_last: bool) -> Tensors:
+        """Return the result of a stage's forward, which has `received` these tensors from the stage before it."""
+        return run()
 
     def call(self, loss: Loss, model: nn.Module, batch: Any) -> Any:
         """Run a loss function; return its result, or zeros if the batch has no labels."""

@@ -22,7 +22,7 @@ from pipeline.models.boundary import Tensors, from_host_data, to_host_data
 from pipeline.models.replay import tape
 from pipeline.models.replay.batch import BatchFormat, Loss, loss_and_metrics
 from pipeline.models.replay.intercept import Compute, Unit, UnitSeeds
-from pipeline.models.replay.outputs import active_recorder, with_recording
+from pipeline.models.replay.outputs import outputs_are_needed, with_recording
 from pipeline.models.replay.plan import END, Origin, Plan
 from pipeline.models.replay.shell import ModuleTree, Shell
 from pipeline.models.replay.trial import Trial, collective_in_stages, users_line
@@ -265,7 +265,7 @@ class Run(TorchFunctionMode):
         if self._position >= self._stop or position == END:
             self._check_tape_is_used_up()
         if self._position >= self._stop:
-            alive = () if active_recorder() is None else list(self._numbers)  # the model may return any of them
+            alive = list(self._numbers) if outputs_are_needed() else ()  # the model may return any of them
             for tensor in (*tensors_in(arguments), *alive):  # whatever the example did
                 if tensor in self._numbers and tensor not in self._absent:
                     self._outgoing[self._numbers[tensor]] = tensor

@@ -396,11 +396,27 @@ class SteppedWorker(Worker):
         live = self.replicas.participants().live
         if isinstance(self.collectives, ElasticCollectives):
             live = tuple(self.collectives.elastic_group.live_pipelines())
-        self.executor.share_tied_weight(self._next_microbatch)
+        self.share_tied_weights()
         evaluated = self.evaluator.evaluate(data, len(live), live.index(self.world.pipeline), predicts=predicts)
         if evaluated is None:
             raise Fenced(f"pipeline {self.world.pipeline} was cut off from the job during an evaluation")
         return evaluated
+
+    def share_tied_weights(self) -> None:
+        """Bring the copies of tied weights up to date; called by all stages of a pipeline."""
+        self.executor.share_tied_weight(self._next_microbatch)
+
+    def run_forwards(self, inputs: Sequence[Tensors], weights: Tensors, recorder: OutputRecorder) -> dict[str, float]:
+        """Evaluate the micro-batches of a `step`, and return the criterion's sums on the last stage.
+
+        Called by all stages of a pipeline, after `share_tied_weights`.
+        """
+        world = self.world
+        weights = self._from_stage(0, weights)
+        hooks = Hooks(inputs=InputSupply(enumerate(inputs)), targets=lambda k: ((weights[k].to(world.device),), None))
+        program = schedules.forward_only(self.plan.spec, world.stage, range(len(weights)))
+        with recorder.recording():
+            return run_validation(self.executor, self.transport, program, hooks)
 
     def forward(
         self, inputs: Sequence[Tensors], weights: Tensors, recorder: OutputRecorder
@@ -410,12 +426,8 @@ class SteppedWorker(Worker):
         Called by all stages of a pipeline.
         """
         world = self.world
-        weights = self._from_stage(0, weights)
-        hooks = Hooks(inputs=InputSupply(enumerate(inputs)), targets=lambda k: ((weights[k].to(world.device),), None))
-        self.executor.share_tied_weight(self._next_microbatch)
-        program = schedules.forward_only(self.plan.spec, world.stage, range(len(weights)))
-        with recorder.recording():
-            sums = run_validation(self.executor, self.transport, program, hooks)
+        self.share_tied_weights()
+        sums = self.run_forwards(inputs, weights, recorder)
         loss = self.task.criterion.means(sums)["loss"] if recorder.has_loss else None
         recorded = recorder.take()
         error = recorder.error

@@ -1,0 +1,137 @@
+"""`precompute_ref_log_probs` of TRL's `DPOTrainer`.
+
+TRL's constructor would run the whole model on every rank. Here the data sets get their columns from the stages, when
+training or an evaluation begins, and before a checkpoint has replaced the weights.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Mapping
+from functools import partial
+from itertools import islice
+from typing import Any
+
+import torch
+from accelerate.utils import send_to_device
+from torch import nn
+from transformers.utils.logging import tqdm
+from typing_extensions import override
+
+from pipeline.api.hf_trainer.batches import microbatch
+from pipeline.api.hf_trainer.differing_data import SEED_REMEDY
+from pipeline.api.hf_trainer.dpo import COLUMNS
+from pipeline.api.hf_trainer.job import TrainerJob
+from pipeline.api.hf_trainer.whole.mixin import WholeModelMixin
+from pipeline.core import patches
+from pipeline.errors import UserError
+
+MICROBATCHES_PER_STAGE = 4  # in one pass, at whose end the pipeline drains
+_TOKEN_COLUMNS = ("prompt_ids", "chosen_ids", "rejected_ids")
+
+
+class PrecomputeMixin(WholeModelMixin):
+    """Postpones the precomputing of a trainer that asks for it, and does nothing for any other."""
+
+    train_dataset: Any
+    eval_dataset: Any
+    ref_model: Any
+
+    def __init__(self, *more: Any, **named: Any) -> None:
+        super().__init__(*more, **named)
+        self._must_precompute = bool(getattr(self.args, "precompute_ref_log_probs", False))
+        if self._must_precompute:
+            patches.DPO_PRECOMPUTE.set(self, _precompute_ref_logps=self._with_reference)
+
+    @override
+    def _load_from_checkpoint(self, resume_from_checkpoint: str, model: nn.Module | None = None) -> None:
+        self._precompute()
+        super()._load_from_checkpoint(resume_from_checkpoint, model)
+
+    @override
+    def _inner_training_loop(self, batch_size: Any = None, *more: Any, **named: Any) -> Any:
+        self._precompute()
+        return super()._inner_training_loop(batch_size, *more, **named)
+
+    @override
+    def _evaluate_and_share(self, *more: Any, **named: Any) -> Any:
+        self._precompute()
+        return super()._evaluate_and_share(*more, **named)
+
+    def _precompute(self) -> None:
+        """Give the constructor's data sets their columns, unless they have got them; all ranks call it."""
+        if not self._must_precompute:
+            return
+        self._must_precompute = False
+        with patches.ONE_OPTIMIZER.applied(self, create_optimizer=partial(type(self).create_optimizer, self)):
+            self._current_job()
+        with self._taking_model():
+            self.train_dataset = self._with_reference(self.train_dataset, "train")
+            if isinstance(self.eval_dataset, dict):
+                self.eval_dataset = {name: self._with_reference(data, name) for name, data in self.eval_dataset.items()}
+            elif self.eval_dataset is not None:
+                self.eval_dataset = self._with_reference(self.eval_dataset, "eval")
+
+    def _with_reference(self, dataset: Any, name: str, batch_size: int | None = None) -> Any:
+        """Return a data set with the columns; in the constructor, as it is. Micro-batches replace `batch_size`."""
+        if not hasattr(dataset, "__len__"):
+            raise UserError(
+                f"precompute_ref_log_probs=True cannot add columns to the {name} data, which are a stream; give a "
+                "Dataset, or leave it out"
+            )
+        if self._must_precompute:
+            return dataset
+        dataset = dataset.remove_columns([column for column in COLUMNS if column in dataset.column_names])
+        with self._taking_model():
+            job = self._ensure_started()
+            job.synchronise()
+            if not job.peers.are_alike(_checksum(dataset)):
+                raise UserError(
+                    f"precompute_ref_log_probs=True needs the same {name} samples in the same order on all ranks; "
+                    f"{SEED_REMEDY}"
+                )
+            with job.passes.with_fixed_weights():
+                parts = self._reference_of_rows(job, dataset, name)
+        for column in COLUMNS:
+            dataset = dataset.add_column(column, torch.cat([part[column] for part in parts]).float().numpy())
+        return dataset
+
+    def _reference_of_rows(self, job: TrainerJob, dataset: Any, name: str) -> list[Mapping[str, Any]]:
+        """Return the columns of all micro-batches. The pipelines take passes in turn, unless one may be lost."""
+        batch = job.loop.batch
+        size = min(math.ceil(samples / count) for samples, count in zip(batch.sizes, batch.microbatches, strict=True))
+        rows_per_pass = size * MICROBATCHES_PER_STAGE * max(job.world.placement.depths)
+        pipelines = 1 if job.settings.elastic else job.num_pipelines
+        rows = range(len(dataset))
+        passes = (rows[start : start + rows_per_pass] for start in rows[::rows_per_pass])
+
+        parts: list[Mapping[str, Any]] = []
+        is_silent = self.args.disable_tqdm or not job.is_main
+        with tqdm(total=len(rows), desc=f"Reference log probs of the {name} data", disable=is_silent) as progress:
+            while turn := list(islice(passes, pipelines)):
+                local_parts = []
+                if job.pipeline % pipelines < len(turn):
+                    local_parts = self._reference_pass(job, dataset, turn[job.pipeline % pipelines], size)
+                for source, source_rows in enumerate(turn):
+                    parts += job.from_pipeline(source, local_parts) if pipelines > 1 else local_parts
+                    progress.update(len(source_rows))
+        return parts
+
+    def _reference_pass(self, job: TrainerJob, dataset: Any, rows: range, size: int) -> list[Any]:
+        reference = job.loss.reference
+        assert reference is not None
+        samples = [dataset[row] for row in rows]
+        batches = [self.data_collator(samples[start : start + size]) for start in range(0, len(samples), size)]
+        with job.call():
+            if self.ref_model is None:
+                return reference.in_stages(job.passes, [microbatch(inputs) for inputs in batches])
+            on_device = (send_to_device(inputs, job.world.device) for inputs in batches)
+            return [send_to_device(reference.columns(self.model, inputs), "cpu") for inputs in on_device]
+
+
+def _checksum(dataset: Any) -> str:
+    checksum = hashlib.sha256()
+    for rows in dataset.with_format(None).iter(batch_size=1000):
+        checksum.update(repr([rows.get(column) for column in _TOKEN_COLUMNS]).encode())
+    return checksum.hexdigest()

@@ -1,0 +1,92 @@
+"""Forward passes through one pipeline between a Trainer's updates: for evaluations, and for DPO's reference."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from pipeline.api.generation import Call
+from pipeline.api.hf_trainer.side_effects import SideEffects
+from pipeline.api.loop_job import LoopJob
+from pipeline.api.own_module import replaced
+from pipeline.cluster.json_collectives import gather_values
+from pipeline.errors import UserError
+from pipeline.models.replay.batch import Loss
+from pipeline.models.replay.function_recorder import FunctionRecorder
+from pipeline.train.evaluation.last_stages import transfer
+
+
+class NotInStages(UserError):
+    """A function cannot run through the stages; all stages of the pipeline raise it. Its text completes "since"."""
+
+
+class ForwardPasses:
+    """Runs functions of the model in evaluation mode and without gradients. All stages call each method."""
+
+    def __init__(self, loop: LoopJob) -> None:
+        self._loop = loop
+        self._world = loop.world
+        self._has_current_ties = False  # whether the copies of tied weights are known to equal their owners'
+
+    @contextmanager
+    def with_fixed_weights(self) -> Iterator[None]:
+        """Send the tied weights once for all passes in the body, which must not change a weight."""
+        with replaced(self._loop.started, keeps_borrowed_weights=True), replaced(self, _has_current_ties=False):
+            yield
+
+    def are_alike(self, value: Any) -> bool:
+        """Wait for the other stages after the script's code has run, and return whether all have this JSON value."""
+        self._loop.started.generation.announce(Call.OTHER)
+        return all(other == value for other in self._gather(value))
+
+    def run(
+        self,
+        function: Loss,
+        microbatches: Sequence[Mapping[str, Any]],
+        *,
+        needs_outputs: bool,
+        effects: SideEffects | None = None,
+    ) -> list[Any]:
+        """Return `function(model, microbatch)` for each of the first stage's, in host memory; inside `LoopJob.call`.
+
+        Args:
+            function: ends on the last stage only, and returns nested tensors.
+            needs_outputs: whether it may read outputs of the model that the loss does not, or return the logits.
+            effects: those that it must not have. They are undone if it has them, or fails.
+
+        Raises:
+            NotInStages: in both these cases.
+        """
+        world = self._world
+        rank = self._loop.started
+        worker = self._loop.worker
+        inputs = [rank.data.batches.flatten(part) for part in microbatches]
+        recorder = FunctionRecorder(function, world.device, needs_outputs=needs_outputs)
+        with torch.inference_mode(False):  # which a script may have entered; the stages' buffers outlive it
+            if not self._has_current_ties:
+                worker.share_tied_weights()
+                self._has_current_ties = rank.keeps_borrowed_weights
+            worker.run_forwards(inputs, (torch.ones(1),) * len(inputs), recorder)
+
+        local_problem = None
+        if isinstance(recorder.error, NotInStages):
+            local_problem = str(recorder.error)
+        elif recorder.error is not None:
+            reason = " ".join(str(recorder.error).split())
+            local_problem = f"stage {world.stage} has failed with {type(recorder.error).__name__}: {reason:.300}"
+        elif effects is not None:
+            local_problem = effects.describe()
+        problems = [problem for problem in self._gather(local_problem) if problem]
+        if problems:
+            if effects is not None:
+                effects.undo()
+            raise NotInStages(problems[0]) from recorder.error
+        return list(transfer(recorder.results, world.pipeline_group(), source=world.last_worker))
+
+    def _gather(self, value: Any) -> list[Any]:
+        world = self._world
+        with world.waiting("a forward pass", world.placement.ranks_of(world.pipeline)):
+            return gather_values(value, world.pipeline_group())

@@ -1,0 +1,97 @@
+"""Notice when a script's code does more in an evaluation than return a result.
+
+In the pipeline such code runs once per micro-batch, and ends on the last stage only. What it records would then be
+missing on the main rank, and its random numbers would differ from the stock class's.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from pipeline.models.modes import all_modules
+from pipeline.models.python_state import PythonState, Reachable
+
+MAX_COPIED_ELEMENTS = 1 << 20  # a larger tensor or array is data, and no running total
+
+
+class SideEffects:
+    """Remembers the state that some code, and a model's forward hooks, can reach now.
+
+    Args:
+        code: name -> a function, a class or an object.
+        attributes: a namespace whose entries the code may set, but whose values are not looked into.
+        other_models: such as a teacher; they are not looked into either.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        device: torch.device,
+        code: Mapping[str, Any],
+        attributes: dict[str, Any],
+        other_models: Sequence[nn.Module],
+    ) -> None:
+        self._models = [model, *other_models]
+        of_code = Reachable(None, code, skip=self._models)
+        self._of_code = PythonState({"self": attributes, **of_code.holders})
+        self._tensors = [
+            (name, tensor, tensor._version, tensor.detach().clone())
+            for name, tensor in of_code.tensors.values()
+            if not tensor.is_meta and not tensor.is_inference() and tensor.numel() <= MAX_COPIED_ELEMENTS
+        ]
+        self._arrays = [
+            (name, array, array.copy()) for name, array in of_code.arrays.values() if array.size <= MAX_COPIED_ELEMENTS
+        ]
+
+        self._hooks: list[Any] = []
+        for module in all_modules(model):
+            self._hooks += [*module._forward_pre_hooks.values(), *module._forward_hooks.values()]
+        of_hooks = self._reach_hooks()
+        self._of_hooks = PythonState(of_hooks.holders)
+        self._kept_by_hooks = _activations_in(of_hooks)
+
+        generators = {"torch": torch.default_generator, "numpy": np.random.mtrand._rand, "random": random._inst}
+        if device.type == "cuda":
+            generators["cuda"] = torch.cuda.default_generators[device.index]
+        self._generators = PythonState(generators)
+
+    def _reach_hooks(self) -> Reachable:
+        return Reachable(None, {"hooks": tuple(self._hooks)}, skip=self._models)
+
+    def describe(self) -> str | None:
+        """Return the first effect so far, if any. Hooks may count calls and note shapes, as they do in training."""
+        changed = list(self._of_code.changes())
+        changed += [name for name, tensor, version, _ in self._tensors if tensor._version != version]
+        changed += [name for name, array, before in self._arrays if array.tobytes() != before.tobytes()]
+        if changed:
+            return f"its code changes {changed[0]}"
+        if _activations_in(self._reach_hooks()).keys() - self._kept_by_hooks.keys():
+            return "a forward hook keeps activations"
+        if self._generators.changes():
+            return "it draws random numbers"
+        return None
+
+    def undo(self) -> None:
+        """Restore the state."""
+        self._of_code.restore()
+        self._of_hooks.restore()
+        self._generators.restore()
+        for _, tensor, version, value in self._tensors:
+            if tensor._version != version:
+                tensor.detach().copy_(value)
+        for _, array, before in self._arrays:
+            if array.tobytes() != before.tobytes():
+                array[...] = before
+
+
+def _activations_in(reached: Reachable) -> dict[int, Any]:
+    """Return the tensors, arrays and lists of floats by their ids, which stay in use while the result is held."""
+    lists = [holder for holder in reached.holders.values() if isinstance(holder, list)]
+    float_lists = {id(values): values for values in lists if values and isinstance(values[0], float)}
+    return {**reached.tensors, **reached.arrays, **float_lists}
