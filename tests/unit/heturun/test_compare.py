@@ -155,7 +155,7 @@ def test_comparison_round_trips_through_json() -> None:
 
 def test_resume_rejects_a_different_comparison() -> None:
     begun = Comparison(command=("x",), warmup=3, steps=9).with_result(result(Trial(B, "", 1)))
-    assert resume_comparison(begun, Comparison(command=("x",), warmup=3, steps=9), [A, B], where="d") is begun
+    assert resume_comparison(begun, Comparison(command=("x",), warmup=3, steps=9), [A, B], where="d") == begun
     with pytest.raises(UserError, match="--out d has a comparison with another --steps"):
         resume_comparison(begun, Comparison(command=("x",), warmup=3, steps=10), [A, B], where="d")
     with pytest.raises(UserError, match="--run b: in d it stands for other options"):

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -33,7 +34,7 @@ def launches(monkeypatch, tmp_path):
     launches = []
 
     def run_heturun(argv, log, printed):
-        flags = dict(zip(argv, argv[1:], strict=False))
+        flags = dict(pairwise(argv))
         launches.append(flags)
         step_s, accuracies = RUNS[flags["--kind"]]
         events = []
