@@ -26,7 +26,7 @@ def address_of(listener: socket.socket) -> str:
 class LocalRelay:
     """The relay of a job. `lost` has the hosts that the hub has reported, and `services` each host's own listener."""
 
-    def __init__(self, stack: ExitStack, lost_s: int) -> None:
+    def __init__(self, stack: ExitStack, lost_s: int, port: int) -> None:
         self._stack = stack
         self.hub = Hub()
         self.attempt = 0
@@ -34,9 +34,9 @@ class LocalRelay:
         self.services: dict[str, socket.socket] = {}
         self.tokens: dict[str, str] = {}
         self.lost: list[str] = []
-        port = wire.listen(local_only=True)
-        self.address = address_of(port)
-        pending = self.closed_later(PendingConnections(port))
+        listener = socket.create_server(("", port)) if port else wire.listen(local_only=True)
+        self.address = wire.join_address("127.0.0.1", listener.getsockname()[1])
+        pending = self.closed_later(PendingConnections(listener))
         threading.Thread(target=partial(pending.serve, KEY, self._serve, lost_s=lost_s), daemon=True).start()
 
     def _serve(self, channel: wire.Channel) -> None:
@@ -98,10 +98,10 @@ class LocalRelay:
 
 
 @contextmanager
-def local_relay(*hosts: str, lost_s: int = 15) -> Iterator[LocalRelay]:
-    """Yield the relay of these hosts, in its first attempt."""
+def local_relay(*hosts: str, lost_s: int = 15, port: int = 0) -> Iterator[LocalRelay]:
+    """Yield the relay of these hosts, in its first attempt. With `port`, other hosts can reach it there."""
     with ExitStack() as stack:
-        relay = LocalRelay(stack, lost_s)
+        relay = LocalRelay(stack, lost_s, port)
         for host in hosts:
             relay.add(host)
         relay.relaunch()
