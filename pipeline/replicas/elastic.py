@@ -178,9 +178,7 @@ class ElasticReplicas:
         elastic_group.gather("serving", None, scope="all" if elastic_group.sections else "stage", fold="nothing")
         elastic_group.declare_sections()  # the others' endpoints are known now
         backoff, copied = self._backoff(), False
-        is_alike = self._compares_state and self._is_state_alike()
-        if self._compares_frozen and not is_alike:
-            self._find_common_frozen()
+        is_alike = self._compares_state and self._compare_states()
         while not copied:
             failure = None if is_alike else self._copy_first_replica()
             for endpoint in elastic_group.endpoints:
@@ -206,21 +204,30 @@ class ElasticReplicas:
         for section in self._sections:
             section.begin()
 
-    def _is_state_alike(self) -> bool:
-        """Return whether all replicas of every section have the same state; the answer is the same on all workers."""
-        digests = []
-        for state in self._states:
-            tensors, values = state.state_dict()
-            text = torch.tensor(list(json.dumps(values, sort_keys=True).encode()), dtype=torch.uint8, device="cpu")
-            digests.append(digest({**tensors, "": text}))
-        return self._are_alike(digests)
+    def _compare_states(self) -> bool:
+        """Return whether all replicas of every section have the same state; the answer is the same on all workers.
 
-    def _find_common_frozen(self) -> None:
-        """Leave the frozen weights out of the first copy, if all replicas have the same."""
-        by_section = [state.frozen() for state in self._states]
-        if self._are_alike([digest(tensors) for tensors in by_section]):
-            self._common_frozen = {name: tensor for tensors in by_section for name, tensor in tensors.items()}
+        If only their frozen weights are the same, the first copy leaves those out.
+        """
+        all_frozen: dict[str, Tensor] = {}
+        frozen_digests = []
+        state_digests = []
+        for state in self._states:
+            frozen = state.frozen() if self._compares_frozen else {}
+            tensors, values = state.state_dict()
+            others = {name: tensor for name, tensor in tensors.items() if name not in frozen}
+            text = torch.tensor(list(json.dumps(values, sort_keys=True).encode()), dtype=torch.uint8, device="cpu")
+            frozen_digest = digest(frozen)
+            all_frozen |= frozen
+            frozen_digests.append(frozen_digest)
+            state_digests.append(frozen_digest + digest({**others, "": text}))
+        is_alike = self._are_alike(state_digests)
+        if is_alike or not self._compares_frozen:
+            return is_alike
+        if self._are_alike(frozen_digests):
+            self._common_frozen = all_frozen
         self._group.gather("compared", None, scope="all", fold="nothing")  # nobody pulls before its source knows
+        return False
 
     def _are_alike(self, digests: Sequence[str]) -> bool:
         """Return whether all replicas give the same digest for each of their sections."""
