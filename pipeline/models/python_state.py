@@ -28,6 +28,8 @@ _SCALARS = frozenset({bool, int, float, str, bytes, type(None)})
 _GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 _MEMBERS = ("_modules", "_parameters", "_buffers")
 _TABLES = frozenset({dict, OrderedDict, set, list, tuple})
+_MUTABLE_TABLES = _TABLES - {tuple}
+_TORCH_ATTRIBUTES = frozenset(vars(nn.Module()))
 _ABSENT = object()
 
 
@@ -36,6 +38,9 @@ class _Variable(NamedTuple):
 
     owner: dict[str, Any] | type
     name: str
+
+
+_HOLDERS = (dict, list, set, deque, _Variable, CellType, *_GENERATORS)
 
 
 class Reachable:
@@ -77,8 +82,9 @@ class Reachable:
             if key not in self._seen:
                 self._seen.add(key)
                 depth = 0 if isinstance(value, nn.Module) else depth
-                found = [each for each in self._visit(name, value) if type(each[1]) not in _SCALARS]
-                pending += ((*each, depth + 1) for each in (found if depth < MAX_DEPTH else ()))
+                for inner_name, inner in self._visit(name, value):
+                    if depth < MAX_DEPTH and type(inner) not in _SCALARS:
+                        pending.append((inner_name, inner, depth + 1))
 
     def _visit(self, name: str, value: Any) -> Iterator[tuple[str, Any]]:
         """Record an object, and yield those that it refers to."""
@@ -99,7 +105,7 @@ class Reachable:
             id(value) in self._data
             or (self._libraries and _is_library_object(value))
             or isinstance(value, nn.Module | SimpleNamespace)
-            or (_is_users(type(value)) and hasattr(value, "__dict__"))
+            or (is_users_class(type(value)) and hasattr(value, "__dict__"))
         ):
             yield from self._visit_object(name, value)
         elif self._functions:
@@ -107,21 +113,32 @@ class Reachable:
 
     def _visit_object(self, name: str, value: Any) -> Iterator[tuple[str, Any]]:
         self._hold(name, vars(value))
-        if isinstance(value, nn.Module):
+        is_module = isinstance(value, nn.Module)
+        if is_module:
             self.modules[id(value)] = name, value
-        for key, each in vars(value).items():
-            if key in _MEMBERS and isinstance(value, nn.Module):
-                self._hold(_joined(name, key), each)
-                yield from ((_joined(name, member), held) for member, held in each.items())
-            elif type(each) not in _SCALARS:
-                if type(each) not in _TABLES and _is_data_of(value, each):
-                    self._data.add(id(each))
-                yield _joined(name, key), each
-        if self._functions and _is_users(type(value)):
+        prefix = _joined(name, "")
+        for key, attribute in vars(value).items():
+            kind = type(attribute)
+            if kind in _SCALARS:
+                continue
+            if is_module and key in _MEMBERS:
+                self._hold(prefix + key, attribute)
+                for member, held in attribute.items():
+                    yield f"{prefix}{member}", held
+            elif is_module and kind in _MUTABLE_TABLES and not attribute and key in _TORCH_ATTRIBUTES:
+                # Empty tables of hooks are most of a model's holders, so they skip the queue.
+                if id(attribute) not in self._seen:
+                    self._seen.add(id(attribute))
+                    self._hold(prefix + key, attribute)
+            else:
+                if kind not in _TABLES and _is_data_of(value, attribute):
+                    self._data.add(id(attribute))
+                yield f"{prefix}{key}", attribute
+        if self._functions and is_users_class(type(value)):
             yield type(value).__name__, type(value)
 
     def _hold(self, name: str, holder: Any) -> None:
-        if type(holder) is _Variable or isinstance(holder, (dict, list, set, deque, CellType, *_GENERATORS)):
+        if isinstance(holder, _HOLDERS):
             while name in self.holders:  # such as a variable, and the list in it
                 name += " "
             self.holders[name] = holder
@@ -132,14 +149,14 @@ def _referred_by_code(name: str, value: Any) -> Iterator[tuple[str, Any]]:
         yield from ((name, value.__self__), (name, value.__func__))
     elif isinstance(value, partial):
         yield from ((name, each) for each in (value.func, *value.args, *value.keywords.values()))
-    elif isinstance(value, FunctionType) and not _is_ours(value.__module__):
+    elif isinstance(value, FunctionType) and not is_ours(value.__module__):
         yield from zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
         yield from ((name, each) for each in value.__defaults__ or ())
-        if _is_users_file(value.__code__.co_filename):
-            names = dict.fromkeys(_names_in(value.__code__))
+        if is_users_file(value.__code__.co_filename):
+            names = dict.fromkeys(names_in(value.__code__))
             yield from ((each, _Variable(value.__globals__, each)) for each in names if each in value.__globals__)
     elif isinstance(value, type):
-        for base in filter(_is_users, value.__mro__):
+        for base in filter(is_users_class, value.__mro__):
             for key, each in vars(base).items():
                 if isinstance(each, FunctionType):
                     yield from () if key == "__init__" else [(key, each)]
@@ -147,10 +164,11 @@ def _referred_by_code(name: str, value: Any) -> Iterator[tuple[str, Any]]:
                     yield f"{base.__name__}.{key}", _Variable(base, key)
 
 
-def _names_in(code: CodeType) -> Iterator[str]:
+def names_in(code: CodeType) -> Iterator[str]:
+    """Yield the globals and attributes that code and its inner functions name."""
     yield from code.co_names
     for constant in code.co_consts:
-        yield from _names_in(constant) if isinstance(constant, CodeType) else ()
+        yield from names_in(constant) if isinstance(constant, CodeType) else ()
 
 
 def _joined(path: str, name: object) -> str:
@@ -169,24 +187,27 @@ def _is_data_of(holder: Any, value: Any) -> bool:
 def _is_library_object(value: Any) -> bool:
     package = str(type(value).__module__).partition(".")[0]
     return hasattr(value, "__dict__") and not (
-        callable(value) or _is_ours(package) or package in sys.stdlib_module_names
+        callable(value) or is_ours(package) or package in sys.stdlib_module_names
     )
 
 
-def _is_ours(module: str | None) -> bool:
+def is_ours(module: str | None) -> bool:
+    """Whether this is the name of one of heturun's modules."""
     return str(module).partition(".")[0] in ("pipeline", "heturun")
 
 
-def _is_users(kind: type) -> bool:
+def is_users_class(kind: type) -> bool:
+    """Whether a class is neither ours nor a library's."""
     module = str(kind.__module__)
-    if _is_ours(module) or (module != "__main__" and module.partition(".")[0] in sys.stdlib_module_names):
+    if is_ours(module) or (module != "__main__" and module.partition(".")[0] in sys.stdlib_module_names):
         return False
     file = getattr(sys.modules.get(module), "__file__", None)
-    return _is_users_file(file) if file else not module.startswith("torch")
+    return is_users_file(file) if file else not module.startswith("torch")
 
 
 @cache
-def _is_users_file(file: str) -> bool:
+def is_users_file(file: str) -> bool:
+    """Whether a file belongs neither to Python nor to an installed package."""
     return not file.startswith(sysconfig.get_path("stdlib")) and "-packages" not in file
 
 
@@ -194,7 +215,27 @@ class PythonState:
     """The contents of some of a `Reachable`'s holders. Tensors are kept as objects, not by value."""
 
     def __init__(self, holders: Mapping[str, Any]) -> None:
-        self._saved = {name: (holder, _contents(holder)) for name, holder in holders.items()}
+        self._holders = dict(holders)
+        # Most holders are empty tables, which need no copy.
+        self._saved = {
+            name: _contents(holder) for name, holder in holders.items() if type(holder) not in _TABLES or holder
+        }
+
+    def _before(self, name: str) -> Any:
+        if name in self._saved:
+            return self._saved[name]
+        return {} if isinstance(self._holders[name], dict) else []
+
+    def _differing(self, holders: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+        """Yield those of the named holders that do not have the very objects that were saved."""
+        for name, holder in holders.items():
+            before = self._saved.get(name)
+            if before is None:
+                is_same = type(holder) in _TABLES and not holder
+            else:
+                is_same = _identical(before, holder if type(holder) is dict else _contents(holder))
+            if not is_same:
+                yield name, holder
 
     def changes(self, later: Mapping[str, Any] | None = None) -> dict[str, tuple[str, Any]]:
         """Return what has changed: its full name -> (the name of its holder, its key in that or None).
@@ -205,10 +246,12 @@ class PythonState:
         """
         found: dict[str, tuple[str, Any]] = {}
         equal = partial(_equal, by_name=later is not None)
-        for name, (holder, before) in self._saved.items():
-            now = _contents(holder if later is None else later.get(name, holder))
-            if _identical(before, now):
-                continue
+        holders = self._holders
+        if later is not None:
+            holders = {name: later.get(name, holder) for name, holder in holders.items()}
+        for name, holder in self._differing(holders):
+            before = self._before(name)
+            now = _contents(holder)
             if isinstance(before, dict) and isinstance(now, dict):
                 path = name.rstrip()
                 path = path.rpartition(".")[0] if path.endswith(_MEMBERS) else path
@@ -221,11 +264,11 @@ class PythonState:
     def restore(self, only: Collection[tuple[str, Any]] | None = None) -> None:
         """Restore all contents, or `only` these values of `changes`."""
         if only is None:
-            for holder, before in self._saved.values():
-                if not _identical(before, _contents(holder)):
-                    _fill(holder, before)
+            for name, holder in self._differing(self._holders):
+                _fill(holder, self._before(name))
         for name, key in only or ():
-            holder, before = self._saved[name]
+            holder = self._holders[name]
+            before = self._before(name)
             if key is None:
                 _fill(holder, before)
             elif key in before:

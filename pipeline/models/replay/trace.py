@@ -278,7 +278,8 @@ def _outside_units(reachable: Reachable, tree: ModuleTree) -> dict[str, Any]:
     """Return the holders other than the attributes of units, and torch's own tables in modules."""
     internal = set(vars(nn.Module()))
     skipped = {id(vars(part)) for unit in tree.interceptor.units.values() for part in unit.parts}
-    skipped |= {id(vars(part).get(name)) for _, part in reachable.modules.values() for name in internal}
+    for _, part in reachable.modules.values():
+        skipped.update(map(id, map(vars(part).get, internal)))
     return {name: holder for name, holder in reachable.holders.items() if id(holder) not in skipped}
 
 
