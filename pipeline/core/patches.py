@@ -281,7 +281,7 @@ LAST_STEP = Patch(
 )
 DPO_REFERENCE = Patch(
     "trl",
-    "DPOTrainer.precompute_ref_logps DPOTrainer.ref_model dpo_trainer.use_adapter "
+    "DPOTrainer.precompute_ref_logps DPOTrainer.ref_model DPOTrainer._compute_loss dpo_trainer.use_adapter "
     "dpo_trainer.disable_gradient_checkpointing",
     "The loss would call the model a second time for the reference, and the last stage would need all layers.",
 )

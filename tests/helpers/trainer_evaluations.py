@@ -216,7 +216,7 @@ def _of_trl(run, name, model, rows, *, arguments=(), **more):
 
     import datasets
 
-    return run.adapt(getattr(trl, f"{name}Trainer"))(
+    return run.adapt(kind or getattr(trl, f"{name}Trainer"))(
         model=model,
         args=run.arguments(getattr(trl, f"{name}Config"), **dict(arguments)),
         train_dataset=datasets.Dataset.from_list(rows[EVAL_SAMPLES:]),
@@ -272,8 +272,25 @@ def dpo_lora(run):
 def dpo_continued(run):
     """TRL copies an adapter that the model already has, and takes the copy for the reference."""
     import peft
+    import trl
 
-    return _dpo(run, peft.get_peft_model(llama(), _lora(init_lora_weights=False)))
+    class Doubled(trl.DPOTrainer):
+        def compute_loss(self, model, inputs, **named):
+            return 2 * super().compute_loss(model, inputs, **named)
+
+    return _dpo(run, peft.get_peft_model(llama(), _lora(init_lora_weights=False)), kind=Doubled)
+
+
+def dpo_changed_inputs(run):
+    """The reference has to see the inputs as a subclass has changed them."""
+    import trl
+
+    class Masked(trl.DPOTrainer):
+        def compute_loss(self, model, inputs, **named):
+            inputs["input_ids"][:, 0] = 2
+            return super().compute_loss(model, inputs, **named)
+
+    return _dpo(run, llama(), peft_config=_lora(), kind=Masked)
 
 
 def dpo_precomputed(run):

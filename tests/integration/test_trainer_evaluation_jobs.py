@@ -22,7 +22,15 @@ pytest.importorskip("trl")
 pytestmark = pytest.mark.forkable(transformers=True)
 
 QUICK = ("stock_step", "own_loss", "sft", "dpo_lora")
-FURTHER = ("own_step", "mixed_precision", "seq2seq", "dpo_continued", "dpo_precomputed", "dpo_resumed")
+FURTHER = (
+    "own_step",
+    "mixed_precision",
+    "seq2seq",
+    "dpo_continued",
+    "dpo_precomputed",
+    "dpo_resumed",
+    "dpo_changed_inputs",
+)
 JOBS = {  # name -> ranks, flags, scenarios; the global batch is 8
     "2x1": (2, "--placement 2x1 --batch-size 8 --microbatches 4", QUICK),
     "2x1_further": (2, "--placement 2x1 --batch-size 8 --microbatches 4", FURTHER),

@@ -36,8 +36,7 @@ def reference_of(trainer: Any) -> Reference | None:
     if trainer.args.precompute_ref_log_probs:
         return Reference(trainer)
 
-    # A subclass's loss may change the inputs before the reference sees them.
-    methods = ("compute_loss", "_compute_loss", "compute_ref_log_probs")
+    methods = ("_compute_loss", "compute_ref_log_probs")
     is_stock = all(getattr(type(trainer), name, None) is getattr(library_class, name, False) for name in methods)
     adapter = getattr(trainer.model, "active_peft_config", None)
     if is_stock and trainer.ref_model is None and adapter is not None and not adapter.is_prompt_learning:
@@ -110,11 +109,29 @@ class Reference:
 
     @contextmanager
     def supplying(self, model: nn.Module, inputs: dict[str, Any]) -> Iterator[None]:
-        """Let the loss in the body read the columns of `inputs`. Only start-up's trials come without them."""
+        """Let the loss of `inputs` in the body read their columns. Only start-up's trials come without them."""
         if self.is_precomputed and COLUMNS[0] not in inputs:
             for name, values in self.columns(model, inputs).items():
                 inputs[name] = STAND_IN_FACTOR * values
-        with patches.DPO_REFERENCE.applied(self._trainer, precompute_ref_logps=COLUMNS[0] in inputs):
+        if self.is_precomputed or COLUMNS[0] not in inputs:
+            yield
+            return
+
+        trainer = self._trainer
+        columns = {name: inputs.pop(name) for name in COLUMNS}
+        original_inputs = dict(inputs)
+        original_versions = _versions(inputs)
+        library_loss = patches.DPO_REFERENCE.original(trainer, "_compute_loss")
+
+        def compute_loss(model: nn.Module, inputs: Mapping[str, Any], *more: Any, **named: Any) -> Any:
+            # If a subclass has changed the inputs, the columns are not theirs, and TRL calls the model again.
+            is_same = inputs.keys() == original_inputs.keys() and _versions(inputs) == original_versions
+            if not is_same or any(inputs[name] is not original_inputs[name] for name in inputs):
+                return library_loss(model, inputs, *more, **named)
+            with patches.DPO_REFERENCE.applied(trainer, precompute_ref_logps=True):
+                return library_loss(model, {**inputs, **columns}, *more, **named)
+
+        with patches.DPO_REFERENCE.applied(trainer, _compute_loss=compute_loss):
             yield
 
     def for_example(self, inputs: Mapping[str, Any], device: torch.device) -> dict[str, Any]:
@@ -129,3 +146,8 @@ class Reference:
         """Return a batch with columns of which only the shapes are right."""
         pairs = len(inputs["input_ids"]) // 2
         return {**inputs, **{name: torch.zeros(pairs) for name in COLUMNS}}
+
+
+def _versions(inputs: Mapping[str, Any]) -> dict[str, int]:
+    """Return the counters that a write to each tensor increases."""
+    return {name: value._version for name, value in inputs.items() if isinstance(value, Tensor)}

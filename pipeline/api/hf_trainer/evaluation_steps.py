@@ -17,7 +17,7 @@ import math
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 import torch
 import transformers
@@ -42,6 +42,7 @@ from pipeline.models.modes import all_modules
 from pipeline.models.tensor_access import tensors_in
 from pipeline.train.plan import AMP
 
+T = TypeVar("T")
 Prediction = tuple[Any, Any, Any]  # loss, logits, labels
 Step = Callable[..., Prediction]  # a `prediction_step`
 Preprocess = Callable[[Any, Any], Any]
@@ -59,6 +60,8 @@ class EvaluationSteps:
         self._device = job.world.device
         self._amp = AMP[job.settings.amp]
         self._trl_class = trl_class(trainer)
+        has_own_loss_of_rows = job.loss.is_custom and job.loss_kind.has_rows
+        self._has_trl_batches = self._trl_class is not None and not has_own_loss_of_rows  # its loss sees them whole
         self._functions: dict[Hashable, Microbatched] = {}  # by their purpose and the form of their batches
         self._refused: set[Hashable] = set()
         self._has_tried_step = False  # for the batch at hand
@@ -68,10 +71,10 @@ class EvaluationSteps:
         samples = math.ceil(batch.sizes[job.pipeline] / count)
         self._sizes = MicrobatchSizes(samples=samples, count=count, min_samples=job.loop.worker.least_samples)
 
-        # It must be the same on all stages, which therefore count the weights of the others too.
-        is_float32 = all(parameter.dtype.itemsize >= 4 for parameter in job.model.parameters())
-        on_cpus = job.passes.are_alike(self._device.type) and self._device.type == "cpu"
-        self._tolerance = IN_FLOAT32 if is_float32 and on_cpus and self._amp is None else IN_16_BITS
+        has_wide_weights = all(parameter.dtype.itemsize >= 4 for parameter in job.model.parameters())
+        is_float32 = has_wide_weights and self._amp is None and self._device.type == "cpu"  # a GPU may use TF32
+        all_in_float32 = job.passes.are_alike(is_float32) and is_float32
+        self._tolerance = IN_FLOAT32 if all_in_float32 else IN_16_BITS
 
     # --- in place of `prediction_step`
 
@@ -101,14 +104,15 @@ class EvaluationSteps:
                 prediction = self._trl_step_with_logits(step, preprocess, model, inputs)
             elif not generates:
                 prediction = self._whole_step(step, preprocess, model, inputs, prediction_loss_only, ignore_keys)
-            if prediction is not None:  # otherwise Trainer would collect all batches' logits on every device
-                return self._on_device(prediction) if trainer.args.batch_eval_metrics else prediction
+            if prediction is None:
+                with self._serving_forwards(loss_only=generates and trainer.label_smoother is None):
+                    loss, logits, labels = step(model, inputs, prediction_loss_only, ignore_keys=ignore_keys)
+                if preprocess is not None and logits is not None:
+                    logits = preprocess(logits, labels)
+                prediction = (loss, logits, labels)
 
-            with self._serving_forwards(loss_only=generates and trainer.label_smoother is None):
-                loss, logits, labels = step(model, inputs, prediction_loss_only, ignore_keys=ignore_keys)
-        if preprocess is not None and logits is not None:
-            logits = preprocess(logits, labels)
-        return loss, logits, labels
+        # Trainer collects the results of all batches where they are, which should not be on every stage's device.
+        return _moved(prediction, self._device if trainer.args.batch_eval_metrics else "cpu")
 
     def inherited_step(
         self, step: Step, model: nn.Module, inputs: Any, loss_only: bool, ignore_keys: list[str] | None
@@ -119,8 +123,7 @@ class EvaluationSteps:
             prediction = self._whole_step(step, None, model, inputs, loss_only, ignore_keys)
         if prediction is None:
             return step(model, inputs, loss_only, ignore_keys=ignore_keys)
-        on_device: Prediction = self._on_device(prediction)
-        return on_device
+        return _moved(prediction, self._device)
 
     # --- the first way
 
@@ -137,9 +140,8 @@ class EvaluationSteps:
         trainer = self._trainer
         job = self._job
         kind = job.loss_kind
-        is_of_trl = self._trl_class is not None and not (job.loss.is_custom and kind.has_rows)
         purpose = ("step", loss_only, *sorted(inputs))
-        if is_of_trl or model is not job.model or purpose in self._refused:
+        if self._has_trl_batches or model is not job.model or purpose in self._refused:
             return None
 
         def predict(model: nn.Module, part: Mapping[str, Any]) -> Output:
@@ -264,7 +266,7 @@ class EvaluationSteps:
         output = self._run(purpose, call, batch, items=items, count=count, code={}, needs_outputs=not loss_only)
         if output is None:
             return None
-        return from_output(self._on_device(output))
+        return from_output(_moved(output, self._device))
 
     # --- both
 
@@ -330,7 +332,7 @@ class EvaluationSteps:
     def _may_split(self) -> bool:
         """Whether a batch's rows may be independent. Under TRL they are, since its losses pair them after the model."""
         kind = self._job.loss_kind
-        if self._trl_class is not None and not self._job.loss.is_custom:
+        if self._has_trl_batches:
             return True
         return kind.has_rows and kind.mean not in (Mean.NONE, Mean.ROUTER)
 
@@ -347,8 +349,10 @@ class EvaluationSteps:
         if any(plan.attributes.values()) or plan.assigned or plan.carried:
             raise NotInStages("the forward leaves values in the model's attributes")
 
-    def _on_device(self, value: Any) -> Any:
-        return tree_map_only(Tensor, lambda tensor: tensor.to(self._device), value)
+
+def _moved(value: T, device: torch.device | str) -> T:
+    moved: T = tree_map_only(Tensor, lambda tensor: tensor.to(device), value)
+    return moved
 
 
 def _if_countable(count: Count | None, batch: Mapping[str, Any]) -> Count | None:
