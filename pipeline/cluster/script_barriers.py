@@ -31,6 +31,7 @@ _POLL_S = 0.05
 
 _calls = count()  # all ranks make the same calls in the same order
 _listeners: list[Callable[[], None]] = []
+_closers: list[Callable[[], None]] = []  # of the jobs that use the default process group
 _group_stores: list[Any] = []  # torch keeps no reference to a store that is written in Python
 _store: list[SharedValues] = []  # at most one
 
@@ -86,9 +87,20 @@ def wait_for_everyone() -> None:
     _wait_for([f"{key}/{rank}" for rank in range(me.size)], "the other ranks")
 
 
+@contextmanager
+def ending_with_the_group(close: Callable[[], None]) -> Iterator[None]:
+    """In the body, a program that destroys the default process group first closes the job that uses it."""
+    _closers.append(close)
+    try:
+        yield
+    finally:
+        _closers.remove(close)
+
+
 def adapt_torch_distributed(dist: Any) -> None:
-    """Let a program call `barrier` without a process group, and `init_process_group` without torchrun."""
+    """Let a program call `barrier` without a process group, start one without torchrun, and destroy the job's."""
     stock_barrier = patches.SCRIPT_PROCESS_GROUP.original(dist, "barrier")
+    stock_destroy = patches.SCRIPT_PROCESS_GROUP.original(dist, "destroy_process_group")
     stock_rendezvous = patches.SCRIPT_PROCESS_GROUP.original(dist.distributed_c10d, "rendezvous")
 
     @wraps(stock_barrier)
@@ -96,6 +108,14 @@ def adapt_torch_distributed(dist: Any) -> None:
         if dist.is_initialized():
             return stock_barrier(*more, **named)
         return wait_for_everyone()
+
+    @wraps(stock_destroy)
+    def destroy_process_group(group: Any = None) -> None:
+        if group in (None, dist.group.WORLD):
+            for close in list(_closers):
+                close()
+        if dist.is_initialized():
+            stock_destroy(group)
 
     def rendezvous(url: str, *more: Any, **named: Any) -> Any:
         from pipeline.cluster.rendezvous import keep_serving, open_store
@@ -115,7 +135,7 @@ def adapt_torch_distributed(dist: Any) -> None:
         _group_stores.append(meeting.store)
         return iter([(dist.PrefixStore(key, meeting.store), me.rank, me.size)])
 
-    patches.SCRIPT_PROCESS_GROUP.set(dist, barrier=barrier)
+    patches.SCRIPT_PROCESS_GROUP.set(dist, barrier=barrier, destroy_process_group=destroy_process_group)
     patches.SCRIPT_PROCESS_GROUP.set(dist.distributed_c10d, rendezvous=rendezvous)
 
 

@@ -206,8 +206,8 @@ EVERY_TRAINER = Patch(
 )
 SCRIPT_PROCESS_GROUP = Patch(
     "torch",
-    "distributed_c10d.rendezvous distributed.barrier",
-    "Before it trains, a program for torchrun may start a process group, or count on that of Accelerate.",
+    "distributed_c10d.rendezvous distributed.barrier distributed.destroy_process_group",
+    "A program for torchrun may start a process group or count on that of Accelerate, and destroy it at its end.",
 )
 OTHER_TRAINING = Patch(
     "torch",

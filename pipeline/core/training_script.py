@@ -151,15 +151,24 @@ def imports_heturun_late(script: TrainingScript) -> bool:
     libraries = {name.partition(".")[0] for name in _imports(tree).values()}
     if not script.uses_trainer and not libraries & {"transformers", "trl", "accelerate"}:
         return False
+    early_modules = _leading_imports(tree)
+    for module in list(early_modules):
+        neighbour = _parse(_module_file(script.path.parent, module))
+        if neighbour is not None:
+            early_modules |= _leading_imports(neighbour)
+    return "heturun" not in early_modules
+
+
+def _leading_imports(tree: ast.Module) -> set[str]:
+    """Return the top-level modules that a file imports before its first call, other than to set paths or variables."""
+    modules: set[str] = set()
     for statement in tree.body:
+        has_call = any(isinstance(node, ast.Call) for node in ast.walk(statement))
+        if has_call and not ast.unparse(statement).startswith(("sys.", "os.")):
+            break
         if isinstance(statement, ast.Import | ast.ImportFrom):
-            if any(name.partition(".")[0] == "heturun" for name in _imports(statement).values()):
-                return False
-        elif ast.unparse(statement).startswith(("sys.", "os.")):
-            continue  # it only sets paths or variables
-        elif any(isinstance(node, ast.Call) for node in ast.walk(statement)):
-            return True
-    return False
+            modules |= {name.partition(".")[0] for name in _imports(statement).values()}
+    return modules
 
 
 def declared_flags(path: Path) -> set[str]:

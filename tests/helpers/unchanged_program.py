@@ -11,6 +11,7 @@ import argparse
 import inspect
 import os
 import random
+import signal
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -123,9 +124,24 @@ def own_classes(folder, batch_size):
     return train(trainer)
 
 
-def batch_options(folder, batch_size):
+def batch_options(folder, batch_size, callbacks=None):
     args = arguments(folder, 7, accelerator_config={"split_batches": True}, auto_find_batch_size=True)
-    return train(transformers.Trainer(llama(), args, train_dataset=rows(24)))
+    return train(transformers.Trainer(llama(), args, train_dataset=rows(24), callbacks=callbacks))
+
+
+def changing_hosts(folder, batch_size):
+    """As `batch_options`. Rank 1 leaves after the first step, and the next attempt waits for the file `go`."""
+
+    class Changes(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if RANK == 1 and state.global_step == 1:
+                signal.raise_signal(signal.SIGUSR1)
+            if WORLD_SIZE == 1:
+                print("waiting for a host", flush=True)
+                while not Path("go").exists():
+                    time.sleep(0.05)
+
+    return batch_options(folder, batch_size, callbacks=[Changes])
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from torch.testing import assert_close
 
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
-from tests.helpers.local_hosts import free_port
+from tests.helpers.local_hosts import free_port, local_hosts
 
 pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.15")
@@ -36,7 +36,7 @@ def run(folder, *command, **variables):
     environment = clean_environment(**variables)
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=240)
     assert done.returncode == 0, done.stdout[-1000:] + done.stderr[-5000:]
-    assert "Traceback" not in done.stderr
+    assert "Traceback" not in done.stderr, done.stderr
     return done.stdout + done.stderr
 
 
@@ -106,6 +106,20 @@ def test_an_unchanged_program_is_estimated_profiled_planned_and_run(output_of, t
     assert_as_stock(tmp_path, output_of("stock"), "own_classes", ranks=1)
 
 
+@thorough
+def test_an_unchanged_program_is_relaunched_and_admits_a_host(output_of, tmp_path):
+    with local_hosts(tmp_path, [*MODULE, "--output", ".", "--scenarios", "changing_hosts"]) as hosts:
+        launcher = hosts.launcher("first", "-w", "2", "--trainer")
+        launcher.wait_for("waiting for a host")
+        address = f"127.0.0.1:{hosts.port}"
+        guest = hosts.start("second", "join", address, "--key-file", "job.key", "--trainer", "--", *hosts.script)
+        guest.wait_for("joined the job")
+        (tmp_path / "go").touch()
+        launcher.ends_with(0)
+    expected = load_file(output_of("stock") / "batch_options/model.safetensors")
+    assert_close(load_file(tmp_path / "changing_hosts/model.safetensors"), expected, atol=1e-5, rtol=0)
+
+
 LATE_IMPORT = """
 from tests.helpers.unchanged_program import RANK, arguments, llama, rows, torch, train
 
@@ -117,12 +131,14 @@ main(arguments("batch_options", 7))
 """
 
 
+@thorough
 def test_a_script_may_import_heturun_after_its_arguments(output_of, tmp_path):
     (tmp_path / "late.py").write_text(LATE_IMPORT)
     run(tmp_path, *HETURUN, "-w", "2", PYTHON, "late.py", *TWO_STAGES)
     assert_as_stock(tmp_path, output_of("stock"), "batch_options")
 
 
+@thorough(except_cases=["none", "subprocess"])
 @pytest.mark.parametrize(
     ("code", "message"),
     [

@@ -31,6 +31,7 @@ from pipeline.api.loop_job import LoopJob
 from pipeline.api.loop_options import check_loop_options
 from pipeline.api.model_files import ModelFiles
 from pipeline.api.options import resolve_options
+from pipeline.cluster.script_barriers import ending_with_the_group
 from pipeline.cluster.world import World
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.datasets.user_batches import UserData, prepare_own_batches
@@ -171,6 +172,7 @@ class TrainerJob:
                 must_split=self._must_split,
             )
         self._running.append(self)
+        self._until_closed.enter_context(ending_with_the_group(self.close))
         if self.is_split:
             self._until_closed.enter_context(self.methods.serving_at_barriers())
         if self.optimizer in self._trained_in_stages and self.optimizer.state:

@@ -14,7 +14,7 @@ from heturun.__main__ import main
 from heturun.commands.run import planned
 from pipeline.cli import split_layout_flags
 from pipeline.core.options.flags import option
-from pipeline.core.training_script import find_training_script, script_task
+from pipeline.core.training_script import TrainingScript, find_training_script, script_task
 from pipeline.errors import UserError
 from tests.conftest import ROOT, thorough
 
@@ -56,7 +56,7 @@ def test_renamed_copies_of_released_scripts_are_recognised(release: str, task: s
 )
 def test_wrappers_and_import_aliases_are_followed(source: str, task: str, calls_train: bool) -> None:
     Path("mine.py").write_text(source)
-    assert find_training_script(["python3", "-u", "mine.py"], Path()) == (
+    assert find_training_script(["python3", "-u", "mine.py"], Path()) == TrainingScript(
         2,
         Path("mine.py"),
         {task},
