@@ -477,6 +477,11 @@ class Members:
         self._update(description=description)
 
     @property
+    def has_identity(self) -> bool:
+        """Whether an attempt under this version has published what hosts are compared with."""
+        return self._job is not None and self._job.version == self._version["edition"]
+
+    @property
     def has_saved(self) -> bool:
         """Whether the job has ever taken a snapshot, under this launcher or another."""
         return self._job is not None and self._job.saved

@@ -32,6 +32,7 @@ from heturun.launch.supervisor.elastic_policy import FaultPolicy
 from heturun.launch.supervisor.job import CHECKPOINT, End, fault_policy
 from heturun.launch.supervisor.job_view import JobView
 from heturun.launch.supervisor.status_server import serve_status
+from heturun.replan.findings import Findings
 from heturun.replan.host_pool import HostPool
 from heturun.replan.member_links import MemberLinks
 from heturun.replan.members import Members
@@ -52,7 +53,7 @@ from heturun.replan.saves import Saves
 from heturun.replan.snapshot_keeper import SnapshotKeeper
 from heturun.replan.waiting import SUPERSEDED, JobEnds, Waiter, in_background
 from pipeline.cluster.exit_handler import USER_STATUS
-from pipeline.cluster.launcher_client import IDENTITY
+from pipeline.cluster.launcher_client import HAS_IDENTITY, IDENTITY
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
 from pipeline.core.job_restart import CHECKPOINT_DIRECTORY
@@ -109,6 +110,7 @@ class Relauncher:
         self._guessed = guessed
         self._folder = folder
         self._hosts = HostPool(members, keeper)
+        self._findings = Findings({})
         self._saves = Saves(members, keeper)
         grace_s = float(first.env.get(GRACE_VARIABLE) or DEFAULT_GRACE_S)
         self._waiter = Waiter(members, keeper, self._saves, console.note, grace_s=grace_s)
@@ -146,6 +148,7 @@ class Relauncher:
         try:
             self._attempt = Attempt.from_json(record["attempt"])
             self._replanner.adopt(record)
+            self._findings = Findings(record.get("findings", {}))
             checkpoint = record.get("checkpoint")
             if checkpoint is not None and os.path.isdir(checkpoint):  # so a requeue on other hosts need not wait
                 self._saves.add_checkpoint(checkpoint)
@@ -154,10 +157,12 @@ class Relauncher:
         self._pause = Pause("this launcher continues the job")
 
     def _remember(self) -> None:
-        checkpoint = self._saves.last_checkpoint
-        self._members.remember(
-            {"attempt": self._attempt.to_json(), "checkpoint": checkpoint, **self._replanner.to_values()}
-        )
+        record = {
+            "attempt": self._attempt.to_json(),
+            "checkpoint": self._saves.last_checkpoint,
+            "findings": self._findings.to_values(),
+        }
+        self._members.remember(record | self._replanner.to_values())
 
     # --- between two attempts
 
@@ -307,6 +312,10 @@ class Relauncher:
             review=self._look,
             last_save=self._saves.describe,
         )
+        self._findings.offer(self._job.control.publish)
+        if self._members.has_identity:
+            self._job.control.publish(HAS_IDENTITY, "yes")
+            self._uses_heturun = True
         self._doing = ""
         yield self._job
 
@@ -391,7 +400,8 @@ class Relauncher:
             self._attempt = replace(self._attempt, resumes=True)
         elif isinstance(event, Published) and event.key == IDENTITY:
             self._uses_heturun = True
-        if before != (self._replanner.workload, self._attempt):
+        has_new_finding = self._findings.observe(event)
+        if has_new_finding or before != (self._replanner.workload, self._attempt):
             self._remember()
 
     def _look(self, now: float) -> Decision | None:

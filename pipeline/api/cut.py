@@ -26,6 +26,7 @@ from pipeline.models.replay.batch import BatchFormat, Loss
 from pipeline.models.replay.meta import Stored, check_has_values, fill_buffers
 from pipeline.models.replay.trial import CPU, Conditions
 from pipeline.models.replay.units import check_is_module, named_state
+from pipeline.replan.findings import reuse_plan
 from pipeline.settings import Settings
 from pipeline.train.choices.chunked_loss import max_logit_bytes
 from pipeline.train.plan import AMP, microbatch_size
@@ -99,6 +100,7 @@ def cut_for_run(
         conditions=trial_conditions(settings, world),
         microbatch_size=microbatch_size(settings),
         max_logit_bytes=max_logit_bytes(settings, world.device),
+        find_plan=reuse_plan,
     )
     return replay.cut(model, batches, loss=loss, stored=stored, options=options)
 

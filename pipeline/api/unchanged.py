@@ -18,6 +18,7 @@ from pipeline.cluster.accelerate_state import prepare_trainer_program
 from pipeline.core import patches
 from pipeline.core.import_hooks import when_imported
 from pipeline.core.python_command import launcher_in, own_launcher, program_start
+from pipeline.core.startup import pause_gc, resume_gc
 from pipeline.core.trainer_program import mark_trainer_program
 from pipeline.errors import UserError
 
@@ -34,6 +35,9 @@ def adapting_trainers(name: str, arguments: Sequence[str]) -> Iterator[None]:
     """
     mark_trainer_program()
     prepare_trainer_program()
+    # Most imports are done by then, and no model exists yet whose memory a later collection would have to free.
+    pause_gc()
+    when_imported("transformers.modeling_utils", lambda _: resume_gc())
     when_imported("transformers.trainer", _adapt_every_trainer)
     install_hooks()
     _refuse_other_training(name)

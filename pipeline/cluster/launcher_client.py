@@ -36,6 +36,9 @@ COORDINATOR_SILENT = "coordinator silent"  # key: the number of a coordinator th
 COORDINATOR_ALIVE = "coordinator alive"  # key: the answer to the launcher's probe
 COORDINATOR_SERVING = "coordinator serving"  # key: a replacement has taken over the workers
 IDENTITY = "identity"  # key: the model, data and options that a joining host must have
+HAS_IDENTITY = "has identity"  # key: the launcher knows that from an earlier attempt
+FINDING = "finding "  # before a digest: the result of a trial at start-up
+EARLIER_FINDING = "earlier finding "  # the same, from an earlier attempt
 JOURNAL_VARIABLE = "HETURUN_JOURNAL"  # the directory of the coordinator's journal
 
 

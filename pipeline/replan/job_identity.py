@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from pipeline.checkpointing.frozen_weights import note_built_weights
 from pipeline.checkpointing.resume import resume_invariants
 from pipeline.checkpointing.weight_files import checkpoint_at, open_files
-from pipeline.cluster.launcher_client import IDENTITY
+from pipeline.cluster.launcher_client import HAS_IDENTITY, IDENTITY
 from pipeline.cluster.relay.client import is_relayed
 from pipeline.cluster.relay.gloo import check_translation
 from pipeline.cluster.snapshots.store import FOLDER, SnapshotStore, local_store
@@ -149,8 +149,13 @@ def identify_trainer(
 
 
 def _identifies(world: World) -> bool:
-    """Return whether this process is a newcomer's probe, or rank 0 of a job under --replan."""
-    return PROBE in os.environ or (HOST_DIRECTORY in os.environ and world.rank == 0 and world.control is not None)
+    """Return whether this process is a newcomer's probe, or rank 0 of a job whose launcher lacks its identity."""
+    if PROBE in os.environ:
+        return True
+    if HOST_DIRECTORY not in os.environ or world.rank != 0 or world.control is None:
+        return False
+    (has_identity,) = world.control.peek([HAS_IDENTITY])
+    return not has_identity
 
 
 def _probe_request() -> Any:

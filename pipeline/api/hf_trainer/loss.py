@@ -23,6 +23,8 @@ from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.tensor_access import tensors_in
 
 LONG_RUN_STEPS = 100_000  # stands for the length of a run that has not begun
+# Arguments that differ between hosts or attempts, and that no loss depends on.
+_OF_PROCESS = ("output_dir", "logging_dir", "run_name", "local_rank", "resume_from_checkpoint", "distributed_state")
 
 
 class TrainerLoss:
@@ -58,6 +60,22 @@ class TrainerLoss:
         code["compute_loss"] = getattr(trainer.compute_loss, "__func__", trainer.compute_loss)
         code["compute_loss_func"] = trainer.compute_loss_func
         return code
+
+    def determinants(self) -> list[Any]:
+        """Return what the loss depends on, beside the model; this and the next two methods make a `StatefulLoss`."""
+        trainer = self._trainer
+        code = self.own_code()
+        code.pop("self._identify", None)  # ours, and it refers to the whole job
+        arguments = {name: value for name, value in vars(trainer.args).items() if name not in _OF_PROCESS}
+        inherited = [trainer.label_smoother, trainer.label_names, trainer.model_accepts_loss_kwargs]
+        return [code, arguments, inherited, self.other_models(), self.has_labels]
+
+    def learned(self) -> list[str]:
+        return [] if self.trl_metrics is None else list(self.trl_metrics.names)
+
+    def learn(self, learned: list[str]) -> None:
+        if self.trl_metrics is not None:
+            self.trl_metrics.names |= dict.fromkeys(learned)
 
     def other_models(self) -> list[nn.Module]:
         """Return the models in the trainer's attributes that it does not train, such as a teacher."""

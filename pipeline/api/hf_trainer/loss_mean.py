@@ -14,7 +14,7 @@ import math
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from enum import Enum
 from functools import partial
 from typing import Any
@@ -38,6 +38,7 @@ from pipeline.models.replay.batch import loss_and_metrics
 from pipeline.models.replay.run import run_trial
 from pipeline.models.replay.trial import Conditions, Trial
 from pipeline.models.tensor_access import function_name, tensors_in
+from pipeline.replan.findings import reuse
 
 logger = get_logger(__name__)
 
@@ -152,6 +153,32 @@ class MeanTest:
         if not self._loss.has_labels:
             return Mean.SAMPLES
         example = batch.part(range(min(batch.size, COMPARED_SAMPLES)))
+        form = {name: (value.dtype, value.dim()) for name, value in example.items() if isinstance(value, Tensor)}
+        mean: Mean = reuse(
+            "the test of the loss",
+            partial(self._find, batch, example, stated),
+            model=self._model,
+            loss=self._loss,
+            conditions=self._conditions,
+            question=(sorted(form.items()), batch.size == 1),
+            to_values=partial(self._to_values, samples=batch.size),
+            from_values=self._adopt,
+        )
+        return mean
+
+    def _to_values(self, mean: Mean, *, samples: int) -> Any:
+        if mean is Mean.UNTESTED and samples > 1:
+            raise ValueError("another batch may allow the test")
+        if self._watch.class_weights is not None:
+            raise ValueError("the weights of the classes are read during the test")
+        labels = asdict(self.labels) if isinstance(self.labels, LabelCount) else None
+        return {"mean": mean.name, "labels": labels}
+
+    def _adopt(self, values: Any) -> Mean:
+        self.labels = None if values["labels"] is None else LabelCount(**values["labels"])
+        return Mean[values["mean"]]
+
+    def _find(self, batch: GlobalBatch, example: Mapping[str, Any], stated: Mean | None) -> Mean:
         self.labels = choose_count(self._model, example, loss=None, count=None, conditions=self._conditions)
         if stated is Mean.LABELS and self.labels is None:
             raise UserError(

@@ -65,6 +65,7 @@ class TrlMetrics:
     """Takes what the `compute_loss` of one of TRL's trainers records, and gives it back for whole batches.
 
     Attributes:
+        names: of the metrics, in the order of the log; every rank learns them in the start-up's trials.
         has_unknown: whether a metric without a rule was recorded, as a further subclass may do.
     """
 
@@ -72,7 +73,7 @@ class TrlMetrics:
         self.has_unknown = False
         self._trainer = trainer
         self._rules = RULES[trl_class(trainer).__name__]
-        self._names: dict[str, None] = {}  # in the order of the log; every rank learns them in the start-up's trials
+        self.names: dict[str, None] = {}
 
     @contextmanager
     def taking(self) -> Iterator[dict[str, float]]:
@@ -86,7 +87,7 @@ class TrlMetrics:
             if name != TOKENS and name not in self._rules:
                 self.has_unknown = True
             elif recorded:
-                self._names[name] = None
+                self.names[name] = None
                 values[name] = float(sum(recorded) / len(recorded))
 
     def add(self, terms: MetricTerms, batch: int, sizes: Numbers, values: Numbers) -> None:
@@ -113,7 +114,7 @@ class TrlMetrics:
         metrics[TOKENS] = int(terms.sums[batch][TOKENS])
         for name, weight in terms.weights[batch].items():
             metrics[name] = terms.sums[batch][name] / (weight or 1)
-        return {name: metrics.get(name, 0.0) for name in self._names}  # TRL, too, logs 0 for a mean over nothing
+        return {name: metrics.get(name, 0.0) for name in self.names}  # TRL, too, logs 0 for a mean over nothing
 
     def record(self, metrics: Numbers) -> None:
         """Leave in the trainer what its `compute_loss` would have for a batch with these metrics."""

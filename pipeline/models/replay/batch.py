@@ -79,6 +79,11 @@ class BatchFormat:
                 self._longest = max((count_elements(self.flatten(each)) for each in self._singles()), default=0)
         return self._longest
 
+    def form(self) -> list[str]:
+        """Return what batches of any size have in common: the path, dtype and number of dimensions of each tensor."""
+        tensors = zip(self._paths, self.example, strict=True)
+        return sorted({f"{path} {tensor.dtype} {tensor.dim()}" for path, tensor in tensors})
+
     def flatten(self, batch: Any) -> Tensors:
         """Return a batch's tensors, and its structure unless that is the example's.
 

@@ -55,6 +55,8 @@ class CutOptions:
         threads: whether the workers will be threads of this process.
         microbatch_size: that of a real batch, which is tried if the model fails on the small example.
         max_logit_bytes: chunk the loss from the first trial on, if the example's logits would need this much.
+        find_plan: may supply the plan without a trace. It gets the function that traces, the model, the loss, the
+            conditions, and all else that the plan depends on.
     """
 
     in_place: bool = False
@@ -69,6 +71,7 @@ class CutOptions:
     conditions: Conditions = ON_CPU
     microbatch_size: int | None = None
     max_logit_bytes: float = math.inf
+    find_plan: Callable[[Callable[[], Plan], nn.Module, Loss, Conditions, Any], Plan] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -175,7 +178,7 @@ def _cut(
 ) -> CutModel:
     name = type(template).__name__
 
-    def plan_of(example: Tensors, conditions: Conditions) -> Plan:
+    def trace(example: Tensors, conditions: Conditions) -> Plan:
         model = template if options.in_place else copy_modules(template)
         plan = empty_plan(model, levels=options.levels) if options.split else single_block(model)
         with (
@@ -191,6 +194,13 @@ def _cut(
                 plan.metrics = tuple(loss_and_metrics(run_trial(trial, loss, batch))[1])
             plan.named_gpus = trial.redirect.named
         return plan
+
+    def plan_of(example: Tensors, conditions: Conditions) -> Plan:
+        if options.find_plan is None:
+            return trace(example, conditions)
+        samples = None if example is batches.example else options.microbatch_size
+        question = (options.split, options.levels, options.evaluates, head.path, batches.form(), samples)
+        return options.find_plan(partial(trace, example, conditions), template, loss, conditions, question)
 
     # One block needs a trial only for the names of the loss function's further values, and on a GPU but the first.
     if options.split or loss is not default_loss or options.conditions.device.index:

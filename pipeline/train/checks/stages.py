@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+from functools import partial
 from itertools import accumulate
 
 from pipeline.core.log import get_logger
@@ -9,6 +11,8 @@ from pipeline.core.startup import startup_phase
 from pipeline.errors import UserError, attempt
 from pipeline.models.layered import LayeredModel
 from pipeline.models.replay.cut import CutModel
+from pipeline.models.replay.plan_values import plan_to_values
+from pipeline.replan.findings import reuse
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.train.plan import RunPlan, Task
@@ -53,7 +57,7 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
         with GENERATOR_LOCK, startup_phase("checking the stages against the whole model"):
             for counts in partitions:
                 first_blocks = [0, *accumulate(counts[:-1])]
-                problems.append(model.check(first_blocks))
+                problems.append(_check_cuts(model, first_blocks))
         return next(filter(None, problems), "")
 
     if model.recipe.checks:
@@ -69,6 +73,26 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
     validates = task.val is not None and (settings.validate_every or settings.evaluate)
     if validates or task.evaluation.test is not None:
         check_evaluates(model, stages=len(partitions[0]))
+
+
+def _check_cuts(model: CutModel, first_blocks: list[int]) -> str:
+    """Run `CutModel.check`, unless these very stages have passed it in an earlier attempt."""
+    recipe = model.recipe
+    check = partial(model.check, first_blocks)
+    try:
+        trace = json.dumps(plan_to_values(recipe.plan))
+    except ValueError:
+        return check()
+    return reuse(
+        "the check of these stages",
+        check,
+        model=recipe.template,
+        loss=recipe.loss,
+        conditions=recipe.conditions,
+        question=(first_blocks, trace, recipe.head.path, recipe.batches.form()),
+        to_values=str,
+        from_values=str,
+    )
 
 
 def check_evaluates(model: LayeredModel, *, stages: int) -> None:
