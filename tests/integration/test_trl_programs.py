@@ -99,7 +99,6 @@ def assert_equal_runs(ours, stock):
     assert {path.name for path in ours.iterdir()} == {path.name for path in stock.iterdir()}
 
 
-@thorough
 def test_the_trl_command_equals_the_stock_script(folder):
     arguments = ("--config", "sft_lora.yaml", "--output_dir", "command")
     assert_succeeded(launch(folder, "trl", "sft", *arguments, "--placement", "2x1"))

@@ -18,6 +18,8 @@ FEATURES = {
     "test_the_readme_script_trains_and_exports": ["heturun.fit", "result.export", "--placement"],
     "test_a_script_gives_the_results_of_the_stock_class[2x1-causal]": ["heturun.Trainer"],
     "test_a_script_gives_the_results_of_the_stock_class[2x1-sft]": ["TRL"],
+    "test_an_unchanged_program_has_the_stock_results[heturun-best_model]": ["--trainer"],
+    "test_the_trl_command_equals_the_stock_script": ["trl sft", "--config"],
     "test_a_habit_in_an_own_loop_on_two_stages": ["your own loop", "hooks and state"],
     "test_a_real_fine_tune_equals_a_plain_loop": ["QLoRA", "only its own stage of the weights"],
     "test_an_own_loop_evaluates_predicts_and_saves": ["Metrics, predictions"],
