@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from safetensors.torch import load_file
@@ -100,7 +100,12 @@ class Job:
 
     def workers(self, host: str) -> list[int]:
         """Return the process ids of a host's workers."""
-        return [pid for pid, line in self.net.processes_in(host).items() if line.startswith(" ".join(self.script[:2]))]
+        workers = []
+        for pid in self.net.processes_in(host):
+            with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+                if b"HETURUN_STAGE=" in Path(f"/proc/{pid}/environ").read_bytes():
+                    workers.append(pid)
+        return workers
 
     def services(self) -> list[int]:
         """Return the ids of all other processes: the launcher, the relay, the hosts' services and their agents."""
