@@ -29,7 +29,7 @@ SAMPLE_S = 0.005
 
 
 class Size(NamedTuple):
-    """A Llama's shape, and the blocks of each stage; the embeddings, the norm and the head are blocks too."""
+    """A Llama's shape, and the blocks of each stage; the embeddings and the head are one block each."""
 
     hidden: int
     intermediate: int
@@ -42,8 +42,8 @@ class Size(NamedTuple):
 
 
 SIZES = {
-    "196m": Size(1024, 2816, 14, 16, 16, 8000, tied=False, partition=(8, 9)),
-    "3b": Size(3072, 8192, 28, 24, 8, 128256, tied=True, partition=(8, 7, 7, 9)),
+    "196m": Size(1024, 2816, 14, 16, 16, 8000, tied=False, partition=(8, 8)),
+    "3b": Size(3072, 8192, 28, 24, 8, 128256, tied=True, partition=(8, 7, 7, 8)),
 }
 
 

@@ -15,7 +15,10 @@ pytest.importorskip("bitsandbytes")
 from tests.helpers import mapped_script
 
 pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("mapped_weights")]
-TOLERANCES = {"dora_on_nf4": 5e-3}  # TRL trains the adapters of a quantised model in bfloat16
+TOLERANCES = {
+    "resumed": 2e-4,  # the norm of millions of gradients depends on the order of the sum
+    "dora_on_nf4": 5e-3,  # TRL trains the adapters of a quantised model in bfloat16
+}
 
 
 @pytest.fixture(scope="module")
@@ -28,7 +31,7 @@ def job(tmp_path_factory):
     store.mkdir()
     (store / "of-a-killed-job.heturun-weight").touch()
     program = (sys.executable, mapped_script.__file__, *mapped_script.SCENARIOS)
-    layout = ("--placement", "2x1", "--partition", "2,3")
+    layout = ("--placement", "2x1")
     done = heturun("-w", "2", "--trainer", *program, *layout, cwd=directory, HETURUN_MAPPED_DIR=str(store))
     return SimpleNamespace(directory=directory, store=store, status=done.returncode, errors=done.stderr[-8000:])
 
