@@ -102,6 +102,7 @@ class LoopRank:
             raise SystemExit(0)
         if world.incarnation:
             raise _cannot_rejoin(world)
+        decisions = decisions.add(snapshot_every=None)  # the caller says when
         decisions, task = prepare_run(decisions, task, world)
         decisions, collectives = join_replicas(decisions, world)
         self.trainer, machine = open_worker(SteppedWorker, decisions, task, collectives, hooks=_ShareWeights(task))

@@ -142,7 +142,6 @@ class SteppedWorker(Worker):
     def __init__(
         self, plan: RunPlan, task: Task, collectives: Collectives, transport: Transport, slowdowns: Slowdowns
     ) -> None:
-        plan = replace(plan, decisions=plan.decisions.add(snapshot_every=None))  # the caller says when
         self._order: SamplerOrder | None = None  # of the last pass
         self.least_samples = task.least_samples  # while the model is still whole
         super().__init__(plan, task, collectives, transport, slowdowns)
