@@ -56,8 +56,8 @@ from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.launcher_client import HAS_IDENTITY, IDENTITY
 from pipeline.core.attempt import VARIABLE, Attempt
 from pipeline.core.config.output import DEFAULT_GRACE_S, GRACE_VARIABLE
-from pipeline.core.job_restart import CHECKPOINT_DIRECTORY
 from pipeline.core.limits import MAX_TIMEOUT_S
+from pipeline.core.resume_rule import CHECKPOINT_DIRECTORY
 from pipeline.errors import UserError
 
 ENTRY_POINTS = "heturun.fit, heturun.Trainer or a built-in script"

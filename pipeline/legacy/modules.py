@@ -514,5 +514,6 @@ MOVED_MODULES = {
     "pipeline.train.weight_order": "pipeline.train.loop.weight_order",
     "pipeline.train.worker": "pipeline.train.loop.worker",
     "heturun.launch.supervisor.snapshot": "heturun.launch.supervisor.job_view",
+    "pipeline.core.job_restart": "pipeline.core.resume_rule",
     "pipeline.models.snapshot": "pipeline.models.python_state",
 }

@@ -629,7 +629,7 @@ class Stage:
         }
         return flattened(state)
 
-    def snapshot(self, live: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    def copy_state(self, live: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return CPU copies of these state tensors; called by another thread, which blocks updates meanwhile.
 
         Buffers and extra state are read again between two forwards, which wait only for that small part of the copy.

@@ -43,7 +43,7 @@ class BestWeights:
             self._copies.clear()  # first, so that two copies are never in memory
             borrowed = self._stage.borrowed_state() | self._stage.frozen_copies()
             live = self._weights.tensors() | by_reference(self._stage, borrowed)
-            self._copies = self._stage.snapshot(live)
+            self._copies = self._stage.copy_state(live)
             self.step = step
 
     def restore(self) -> None:

@@ -317,7 +317,7 @@ class CheckpointManager:
         dcp.load(folder, loaded)
         with self._guard:
             others = {name: tensor for name, tensor in states.tensors().items() if not _is_left_out(name, loaded)}
-            tensors = {**self._stage.snapshot(others), **loaded}
+            tensors = {**self._stage.copy_state(others), **loaded}
             states.copy_from(tensors, dcp.read_values(folder).get("states", {}))
         return True
 

@@ -552,7 +552,7 @@ class StageReplicaState:
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         with self._guard:
-            return self._stage.snapshot(self._tensors()), self._states.values()
+            return self._stage.copy_state(self._tensors()), self._states.values()
 
     def frozen(self) -> dict[str, Tensor]:
         tensors = self._tensors()

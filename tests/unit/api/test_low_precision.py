@@ -25,7 +25,7 @@ from tests.helpers.heturun_jobs import heturun as run_heturun
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.tiny_llama import BATCH, llama, plain_training, train_threads
 from tests.helpers.tiny_task import without_plots
-from tests.unit.stage.test_snapshot import stage_of
+from tests.unit.stage.test_copy_state import stage_of
 
 WHOLE_BATCH = {"batch_size": 8, "microbatches": 1}
 X = torch.rand(16, 64, generator=torch.Generator().manual_seed(0)) + 0.5

@@ -31,7 +31,7 @@ from tests.helpers.stateful_script import (
     main,
     plain_training,
 )
-from tests.unit.stage.test_snapshot import stage_of
+from tests.unit.stage.test_copy_state import stage_of
 
 SGD = {"optimizer": "sgd", "momentum": 0, "lr_schedule": "constant", "batch_size": BATCH, "microbatches": 1}
 
@@ -150,7 +150,7 @@ def test_a_joining_replica_takes_the_state_whatever_it_had():
     stages = [stage_of(giver), stage_of(taker)]
     stages[0].forward(0, (X[:8],))
     given, taking = (States([WeightsState(each)]) for each in stages)
-    taking.copy_from(stages[0].snapshot(given.tensors()), {})
+    taking.copy_from(stages[0].copy_state(given.tensors()), {})
     assert_same_state(taker.state_dict(), giver.state_dict())
     assert taker[0].waiting is None and taker[0].bank is not None
 

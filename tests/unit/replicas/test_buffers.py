@@ -15,7 +15,7 @@ from pipeline.core.peers import Group
 from pipeline.errors import GroupBroken
 from pipeline.replicas.buffers import SharedBuffers
 from pipeline.stage.build import make_stage
-from tests.unit.stage.test_snapshot import stage_of
+from tests.unit.stage.test_copy_state import stage_of
 
 
 def layer(rank):

@@ -1,4 +1,4 @@
-"""Snapshots of a stage that keeps training, as taken for a joining replica: buffers reflect whole forwards only."""
+"""Copies of a stage that keeps training, as taken for a joining replica: buffers reflect whole forwards only."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from pipeline.stage.stage import BlockModule, Chunk, Stage, StageOptions
 
-OVERTAKE_S = 0.3  # time for a snapshot that fails to wait to finish first
+OVERTAKE_S = 0.3  # time for a copy that fails to wait to finish first
 SOON_S = 20.0
 
 
@@ -46,19 +46,19 @@ def stage_of(module: nn.Module, **options: bool) -> Stage:
     )
 
 
-def concurrent_snapshot(module: Counted, stage: Stage, act: Callable[[], object]) -> dict[str, Tensor]:
-    """Return a snapshot that another thread requests in the middle of the forward that `act` causes."""
+def concurrent_copy(module: Counted, stage: Stage, act: Callable[[], object]) -> dict[str, Tensor]:
+    """Return a copy that another thread requests in the middle of the forward that `act` causes."""
     copy: list[Future[dict[str, Tensor]]] = []
     copied = threading.Event()
 
-    def snapshot() -> dict[str, Tensor]:
-        taken = stage.snapshot(stage.model_state())
+    def take_copy() -> dict[str, Tensor]:
+        taken = stage.copy_state(stage.model_state())
         copied.set()
         return taken
 
     def between() -> None:
         if not copy:
-            copy.append(pool.submit(snapshot))
+            copy.append(pool.submit(take_copy))
             copied.wait(OVERTAKE_S)
 
     with ThreadPoolExecutor(1) as pool:
@@ -67,20 +67,20 @@ def concurrent_snapshot(module: Counted, stage: Stage, act: Callable[[], object]
         return copy[0].result(SOON_S)
 
 
-def test_snapshot_waits_for_the_running_forward() -> None:
+def test_copy_waits_for_the_running_forward() -> None:
     module = Counted()
     stage = stage_of(module)
     stage.forward(0, (torch.ones(1),))
-    copy = concurrent_snapshot(module, stage, lambda: stage.forward(1, (torch.ones(1),)))
+    copy = concurrent_copy(module, stage, lambda: stage.forward(1, (torch.ones(1),)))
     assert copy["model.block.before"] == copy["model.block.after"] == 2
     assert copy.keys() == stage.model_state().keys()
 
 
-def test_snapshot_does_not_see_buffer_updates_of_a_recomputation() -> None:
+def test_copy_does_not_see_buffer_updates_of_a_recomputation() -> None:
     module = Counted()
     stage = stage_of(module, recompute=True)
     stage.forward(0, (torch.ones(1),))
-    copy = concurrent_snapshot(module, stage, lambda: stage.backward(0, (torch.ones(1),)))
+    copy = concurrent_copy(module, stage, lambda: stage.backward(0, (torch.ones(1),)))
     assert copy["model.block.before"] == copy["model.block.after"] == 1
 
 
@@ -101,15 +101,15 @@ def test_forward_is_blocked_only_while_buffers_are_copied() -> None:
                     thread.join(SOON_S)
                 yield name, tensor
 
-    copy = stage.snapshot(Slow(live))
+    copy = stage.copy_state(Slow(live))
     assert forwards == [1]
     assert copy["model.block.before"] == copy["model.block.after"] == 0
     assert module.before == 1
 
 
-def test_snapshot_does_not_alias_the_stage() -> None:
+def test_copy_does_not_alias_the_stage() -> None:
     stage = stage_of(nn.BatchNorm2d(2))
-    copy = stage.snapshot(stage.model_state())
+    copy = stage.copy_state(stage.model_state())
     assert copy["model.block.num_batches_tracked"] == 0 and copy["model.block.num_batches_tracked"].shape == ()
     stage.forward(0, (torch.randn(4, 2, 3, 3),))
     assert stage.model_state()["model.block.num_batches_tracked"] == 1
