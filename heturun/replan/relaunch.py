@@ -84,7 +84,7 @@ class Relauncher:
     Args:
         first: the plan that the user's options give.
         folder: the job's private temporary directory.
-        guessed: whether its layout is only a guess, to be replaced once the workers have measured the model.
+        guessed: whether the first layout is only a guess, to be replaced once the workers have measured the model.
     """
 
     def __init__(

@@ -227,9 +227,3 @@ def test_two_hosts_convert_their_parts_of_that_job_and_no_worker_unpickles(kind:
     assert int((tmp_path / "steps.txt").read_text().split()[0]) in (job.step, job.step + 1)
     adapter = load_file(tmp_path / "tuned/adapter_model.safetensors")
     torch.testing.assert_close(adapter, lora_script.plain_adapter(kind), rtol=0, atol=1e-5)
-
-
-def test_a_program_that_does_not_train_through_heturun_ends_in_one_line(hosts: LocalHosts) -> None:
-    launcher = hosts.start("home", "-w", "2", "--replan", "true")
-    launcher.ends_with(2, "--replan: true has ended without training through heturun.fit")
-    assert hosts.states("home") == []

@@ -9,6 +9,7 @@ import pytest
 from heturun.commands.run import planned
 from pipeline.errors import UserError
 from tests.conftest import ROOT
+from tests.helpers.local_hosts import local_hosts
 
 SCRIPT = str(ROOT / "train_resnet.py")
 FIT = str(ROOT / "tests/helpers/replan_script.py")
@@ -48,3 +49,11 @@ def test_the_first_layout_needs_neither_a_placement_nor_a_profile() -> None:
 def test_what_replan_does_not_support_is_refused(arguments: list[str], message: str) -> None:
     with pytest.raises(UserError, match=message):
         planned(["-w", "2", *arguments])
+
+
+@pytest.mark.integration
+def test_a_program_that_does_not_train_through_heturun_ends_in_one_line(tmp_path: Path) -> None:
+    with local_hosts(tmp_path, []) as hosts:
+        launcher = hosts.start("home", "-w", "2", "--replan", "true")
+        launcher.ends_with(2, "--replan: true has ended without training through heturun.fit")
+        assert hosts.states("home") == []
