@@ -53,6 +53,11 @@ MAPPED_CHANGES = Patch(
     "Module._apply Module._load_from_state_dict Parameter.__deepcopy__",
     "Converting, overwriting or copying a mapped model would put all of it into every rank's memory.",
 )
+SHARDED_RESUME = Patch(
+    "transformers",
+    "trainer.load_sharded_checkpoint Module.state_dict",
+    "It keeps a state dict while it loads, and a weight that shares its memory cannot be mapped again.",
+)
 MAPPED_ADAPTERS = Patch(
     "peft",
     "tuners_utils.onload_layer BaseTunerLayer._move_adapter_to_device_of_base_layer "

@@ -5,6 +5,7 @@ python mapped_script.py SCENARIO...     writes SCENARIO-RANK.pt
 
 import copy
 import os
+import shutil
 import sys
 import traceback
 from functools import partial
@@ -21,6 +22,7 @@ from tests.helpers.tiny_tokenizer import tiny_tokenizer
 IDS = torch.randint(3, 100, (8, 6), generator=torch.Generator().manual_seed(0))
 ROWS = [{"input_ids": row, "labels": row} for row in IDS]
 NF4 = {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4", "bnb_4bit_use_double_quant": True}
+ADAM = {"optim": "adamw_torch", "adam_epsilon": 1.0}  # a small epsilon would magnify rounding errors
 LARGE_BYTES = 1 << 17
 
 
@@ -43,8 +45,14 @@ def private_weights(model):
 
 
 def arguments(kind=transformers.TrainingArguments, **more):
-    options = {"max_steps": 2, "per_device_train_batch_size": 2, "logging_steps": 1, "save_strategy": "no", **more}
-    return kind("out", optim="sgd", learning_rate=0.05, use_cpu=True, disable_tqdm=True, **options)
+    options = {
+        "max_steps": 2,
+        "per_device_train_batch_size": 2,
+        "logging_steps": 1,
+        "save_strategy": "no",
+        "optim": "sgd",
+    }
+    return kind("out", learning_rate=0.05, use_cpu=True, disable_tqdm=True, **(options | more))
 
 
 class Watch(transformers.TrainerCallback):
@@ -109,6 +117,21 @@ def resumed():
     return train(transformers.Trainer(load(), arguments(), train_dataset=ROWS), resume_from_checkpoint=True)
 
 
+def write_stock_checkpoint():
+    """Save a checkpoint of the stock class, with the weights in shards."""
+    trainer = transformers.Trainer(load(), arguments(save_strategy="steps", save_steps=1, **ADAM), train_dataset=ROWS)
+    trainer.train()
+    os.rename("out/checkpoint-1", "base/stock")
+    shutil.rmtree("out")
+    os.unlink("base/stock/model.safetensors")
+    trainer.model.save_pretrained("base/stock", max_shard_size="5MB")
+
+
+def resumed_from_stock():
+    trainer = transformers.Trainer(load(), arguments(max_steps=3, **ADAM), train_dataset=ROWS)
+    return train(trainer, resume_from_checkpoint="base/stock")
+
+
 def after_refusal():
     if "RANK" in os.environ:
         model = llama(vocab_size=100)
@@ -130,6 +153,7 @@ SCENARIOS = {
     "nf4": partial(kbit, **NF4),
     "int8": partial(kbit, load_in_8bit=True, llm_int8_threshold=0.0),
     "resumed": resumed,
+    "resumed_from_stock": resumed_from_stock,
     "dora_on_nf4": partial(dora, **NF4),
 }
 

@@ -17,6 +17,7 @@ from tests.helpers import mapped_script
 pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("mapped_weights")]
 TOLERANCES = {
     "resumed": 2e-4,  # the norm of millions of gradients depends on the order of the sum
+    "resumed_from_stock": 2e-4,
     "dora_on_nf4": 5e-3,  # TRL trains the adapters of a quantised model in bfloat16
 }
 
@@ -27,6 +28,7 @@ def job(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(directory)
         mapped_script.write_base()
+        mapped_script.write_stock_checkpoint()
     store = directory / "mapped"
     store.mkdir()
     (store / "of-a-killed-job.heturun-weight").touch()

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.utils.serialization import config as serialization_config
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME, TRAINER_STATE_NAME, TRAINING_ARGS_NAME
 from transformers.utils import SAFE_WEIGHTS_NAME
 from typing_extensions import override
@@ -140,7 +141,9 @@ class CheckpointMixin(TrainerBase):
         elif self._running.is_split and checkpoint is not None and Path(checkpoint, OPTIMIZER_NAME).exists():
             raise UserError(f"{checkpoint} is of transformers' own Trainer; resume from it before any evaluation")
         else:
-            super()._load_optimizer_and_scheduler(checkpoint)
+            # The stock class's file has the state of all stages, of which each rank then reads only its own.
+            with serialization_config.patch("load.mmap", self._world.num_stages > 1):  # type: ignore[attr-defined]
+                super()._load_optimizer_and_scheduler(checkpoint)
 
     def _relocate_best_checkpoint(self) -> None:
         """Replace the path of the best checkpoint, which may be another host's, and let it name nothing else."""

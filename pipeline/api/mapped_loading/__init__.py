@@ -18,6 +18,7 @@ from pipeline.core.import_hooks import when_imported
 _HOOKS = (  # a library's module, and the file and function here that adapt it
     ("transformers.modeling_utils", "conversions", "adapt_loading"),
     ("transformers.modeling_utils", "moves", "defer_moves"),
+    ("transformers.trainer", "conversions", "adapt_sharded_resume"),
     ("peft.tuners.tuners_utils", "conversions", "adapt_tuners"),
     ("peft.utils.other", "conversions", "adapt_kbit_preparation"),
     ("bitsandbytes.nn.modules", "quantising", "adapt_bitsandbytes"),

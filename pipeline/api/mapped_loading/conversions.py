@@ -8,7 +8,7 @@ import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from functools import wraps
+from functools import partial, wraps
 from types import ModuleType
 from typing import Any
 
@@ -121,6 +121,18 @@ def _map_changed_weights() -> None:
 
 def _own_weights(module: nn.Module) -> dict[str, nn.Parameter]:
     return {name: weight for name, weight in module._parameters.items() if weight is not None}
+
+
+def adapt_sharded_resume(trainer: ModuleType) -> None:
+    """Let Trainer's loader of shards list the model's weights without holding their memory."""
+    load = patches.SHARDED_RESUME.original(trainer, "load_sharded_checkpoint")
+
+    @wraps(load)
+    def load_without_aliases(model: nn.Module, *more: Any, **named: Any) -> Any:
+        with patches.SHARDED_RESUME.applied(model, state_dict=partial(model.state_dict, keep_vars=True)):
+            return load(model, *more, **named)
+
+    patches.SHARDED_RESUME.set(trainer, load_sharded_checkpoint=load_without_aliases)
 
 
 # --- peft
