@@ -1,0 +1,107 @@
+"""The parts of `hf_trainer/whole/` that need no job: checksums, the vote on a call, and who saves."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+
+pytest.importorskip("accelerate")
+
+from pipeline.api.hf_trainer.whole import saving
+from pipeline.api.hf_trainer.whole.call_vote import CallVote
+from pipeline.api.hf_trainer.whole.checksums import Checksums, fast_checksum
+from pipeline.models.mapped.store import host_store
+
+LONG_S = 60.0
+
+
+def test_a_checksum_tells_apart_what_a_plain_sum_would_not():
+    weight = torch.randn(64, 2048)
+    variants = [weight, -weight, weight.roll(1, 0), weight.roll(2, 1), weight.view(128, -1), weight.view(torch.int32)]
+    assert len(set(map(fast_checksum, variants))) == len(variants)
+
+
+@pytest.mark.parametrize("size", [0, 1, 4096, 10001])
+def test_a_checksum_does_not_depend_on_where_a_tensor_lies(size):
+    unaligned = torch.randn(size + 1).bfloat16()[1:]
+    assert fast_checksum(unaligned) == fast_checksum(unaligned.clone())
+
+
+@pytest.mark.parametrize("index", [0, -1])
+def test_one_written_element_of_a_mapped_weight_changes_its_remembered_checksum(index):
+    weights = {"w": host_store().map(torch.randn(50_000))}
+    checksums = Checksums()
+    before = checksums.of(weights)
+    weights["w"].data[index] += 1
+    assert checksums.of(weights) == {"w": fast_checksum(weights["w"].clone())} != before
+
+
+def test_another_file_at_the_same_address_gets_its_own_checksum():
+    checksums = Checksums()
+    for value in torch.randn(3, 50_000):
+        assert checksums.of({"w": host_store().map(value)}) == {"w": fast_checksum(value)}
+
+
+def two_stages(main_patience_s=LONG_S):
+    store = dist.HashStore()
+    main = CallVote(lambda: store, 0, 2, patience_s=main_patience_s, later_patience_s=0.0)
+    other = CallVote(lambda: store, 1, 2, patience_s=LONG_S, later_patience_s=LONG_S)
+    return store, main, other
+
+
+@pytest.mark.parametrize(("call", "together"), [("a", True), ("b", False)])
+def test_stages_run_a_call_together_only_if_it_is_the_same(call, together):
+    _, main, other = two_stages()
+    with ThreadPoolExecutor() as pool:
+        verdict = pool.submit(other.all_call, call)
+        assert main.all_call("a") is verdict.result() is together
+
+
+def test_a_stage_that_has_gone_on_is_not_waited_for():
+    _, main, other = two_stages()
+    main.end_period()
+    started = time.monotonic()
+    assert not other.all_call("a")
+    assert time.monotonic() - started < LONG_S
+
+
+def test_a_late_stage_runs_alone_at_once_and_is_found_when_it_waits_again():
+    store, main, other = two_stages(main_patience_s=0.0)
+    started = time.monotonic()
+    assert not main.all_call("only on main")
+    assert not main.all_call("a")
+    assert not other.all_call("a")
+    assert time.monotonic() - started < LONG_S
+    with ThreadPoolExecutor() as pool:
+        verdict = pool.submit(other.all_call, "b")
+        store.wait(["0/2/1"])
+        assert main.all_call("b") and verdict.result()
+
+
+def test_a_call_runs_alone_if_the_store_is_gone():
+    def open_store():
+        raise dist.DistNetworkError("connection reset")
+
+    assert not CallVote(open_store, 1, 2, patience_s=LONG_S, later_patience_s=LONG_S).all_call("a")
+
+
+@pytest.mark.parametrize(
+    ("callers", "written_by"),
+    [(["main", "other"], "main"), (["other", "main"], "main"), (["other"], "other")],
+)
+def test_the_main_ranks_files_win_whichever_rank_comes_first(callers, written_by, tmp_path, monkeypatch):
+    monkeypatch.setattr(saving, "SAVE_PATIENCE_S", 0.0)
+    world = SimpleNamespace(control=None, store=dist.HashStore())
+    for caller in callers:
+
+        def stock(save_directory, caller=caller):
+            Path(save_directory, "weights").write_text(caller)
+
+        saves = saving.Saving(world, SimpleNamespace(elastic=False))
+        saves.begin_period("job", is_main=caller == "main")
+        saves.save_pretrained(torch.nn.Identity(), stock, tmp_path / "model")
+    assert {path.name: path.read_text() for path in (tmp_path / "model").iterdir()} == {"weights": written_by}
