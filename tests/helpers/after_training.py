@@ -9,6 +9,7 @@ its "notes" are about heturun alone. Under `heturun --trainer` the scenarios use
 import copy
 import io
 import os
+import signal
 import sys
 import time
 from contextlib import contextmanager
@@ -177,6 +178,9 @@ def lora(script):
     results["merged: evaluate"] = loss(trainer)
     merged.save_pretrained(script.folder / "merged")
     results["merged: reloaded"] = reloaded(script.folder / "merged")
+    trainer.accelerator.wait_for_everyone()
+    trainer.save_model(script.folder / "merged")  # it must leave that model there
+    results["merged: files"] = dict.fromkeys(path.name for path in script.folder.glob("merged/model.*"))
 
 
 def full(script):
@@ -324,6 +328,22 @@ def no_disk(script):
 def no_memory(script):
     with patch.object(foreign_weights, "available_memory", lambda: 1000):
         _staying_split(script)
+
+
+def failed_transfer(script):
+    with patch.object(foreign_weights, "gather_weights", side_effect=RuntimeError("Connection closed by peer")):
+        _staying_split(script)
+
+
+def lost_pipeline(script):
+    """Under local SGD, the main rank is killed while the stages exchange their weights."""
+    model = llama()
+    trainer = script.trainer(model)
+    if script.rank == 0 and not script.is_stock:
+        foreign_weights.gather_weights = lambda *_, **__: os.kill(os.getpid(), signal.SIGKILL)
+    trainer.train()
+    trainer.save_model()
+    script.results["saved"] = reloaded(script.folder)
 
 
 def stay_split(script):

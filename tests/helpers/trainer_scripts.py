@@ -448,7 +448,7 @@ class At(TrainerCallback):
 
 
 def one_rank(run):
-    """Only one rank asks to stop, after another has generated alone and been told so."""
+    """Only one rank asks to stop, after another has generated alone."""
     errors = []
 
     def generate(control, model):

@@ -1,5 +1,6 @@
 """A Trainer's model after `train()`, against the stock classes in one process. See tests/helpers/after_training.py."""
 
+import re
 import sys
 from functools import cache
 
@@ -17,10 +18,10 @@ from tests.integration.test_trainer_jobs import layout_of
 after_training = pytest.importorskip("tests.helpers.after_training")
 
 QUANTISED = ("nf4", "nf4_on_meta", "on_meta")
-STAYING_SPLIT = ("no_disk", "no_memory", "stay_split")
+STAYING_SPLIT = ("no_disk", "no_memory", "failed_transfer", "stay_split")
 JOBS = {  # name -> the launcher's flags, the script's, the scenarios; `refused` ends a job
     "2x1": ("", "--placement 2x1", ("lora", "full", "no_disk", "stay_split", "refused")),
-    "2x1_further": ("", "--placement 2x1", ("gradients", "no_memory", "sft_then_dpo", *QUANTISED)),
+    "2x1_further": ("", "--placement 2x1", ("gradients", "sft_then_dpo", *QUANTISED, "no_memory", "failed_transfer")),
     "unchanged": ("--trainer", "--placement 2x1", ("lora", "full", "gradients", "sft_then_dpo", "nf4", "refused")),
     "2x2": ("", "--placement 2x2", ("lora", "full", "sft_then_dpo", "no_disk")),
     "2+1": ("", "--placement 2+1", ("lora",)),
@@ -33,7 +34,7 @@ JOBS = {  # name -> the launcher's flags, the script's, the scenarios; `refused`
 def launch(directory, launcher_flags, flags, scenarios, **environment):
     layout = layout_of(flags)
     command = (sys.executable, after_training.__file__, str(directory), *scenarios)
-    flags += f" --batch-size {8 // len(layout.depths)}"
+    flags += f" --partition uniform --batch-size {8 // len(layout.depths)}"
     launcher = ("-w", str(layout.size), *launcher_flags.split())
     return heturun(*launcher, *command, cwd=directory, HETURUN_ARGS=flags, **environment)
 
@@ -145,9 +146,9 @@ def test_the_model_stays_split_on_all_ranks_if_one_cannot_or_should_not_have_it(
     if scenario == "stay_split":
         assert not any(rank["notes"]["received"] for rank in ranks)
     else:
-        reason = {"no_disk": "cannot write weights to", "no_memory": "has too little memory"}[scenario]
-        (warning,) = (line for line in finished(job)[1].stderr.splitlines() if "the model stays split" in line)
-        assert reason in warning
+        reason = {"no_disk": "cannot write", "no_memory": "too little memory", "failed_transfer": "gone away"}[scenario]
+        _, done = finished(job)
+        assert len(re.findall(f"warning: the model stays split, since .*{reason}", done.stderr)) == 1
 
 
 @in_jobs("refused")
@@ -157,6 +158,17 @@ def test_a_refusal_saves_the_finished_training(finished, stock, job, scenario):
     assert done.returncode == 2, done.stderr[-5000:]
     assert f"for each trial; the trained weights are saved in {rescued}" in done.stderr
     assert_close(after_training.reloaded(rescued), stock(scenario)["merged"], atol=2e-5, rtol=0)
+
+
+@thorough
+@pytest.mark.forkable(transformers=True)
+def test_the_other_pipeline_saves_if_one_is_lost_while_the_model_becomes_whole(tmp_path, stock):
+    done = launch(tmp_path, "", JOBS["local_sgd"][1], ["lost_pipeline"])
+    assert done.returncode == 0, done.stderr[-5000:]
+    survivors = read_ranks(tmp_path / "lost_pipeline")
+    assert len(survivors) == 2
+    assert_as_stock(survivors, stock("lost_pipeline"))
+    assert (tmp_path / "lost_pipeline" / "training_args.bin").exists()
 
 
 @thorough

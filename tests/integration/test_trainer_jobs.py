@@ -191,9 +191,9 @@ def test_a_classifier_stops_early_and_saves_its_problem_type(outcome):
 
 
 @in_jobs("one_rank")
-def test_one_rank_can_stop_all_but_cannot_generate_alone(outcome):
+def test_one_rank_can_stop_all_and_generate_alone(outcome):
     assert {seen(outcome.folder, rank)["steps"] for rank in outcome.ranks} == {2}
-    assert "all ranks of a pipeline must call it" in seen(outcome.folder, 0)["errors"][0]
+    assert seen(outcome.folder, 0)["errors"] == []
     assert not outcome.warnings
 
 

@@ -84,7 +84,9 @@ class TrainerJob:
         settings = given.settings
         self._must_split = options.settings.microbatches is not None  # a count that the launcher gives changes no loss
         self._accumulate = args.gradient_accumulation_steps
-        self.loop = LoopJob(model, user_optimizer, given, world, files=ModelFiles(model), check=True, close=self.close)
+        self.loop = LoopJob(
+            model, user_optimizer, given, world, files=ModelFiles(model), check=True, close=self._close_at_exit
+        )
         self.state = ModelState(self.loop)
         self.saving = Saving(world, settings)
         self.methods = ModelMethods(self.loop, self.state, self.saving, self.call)
@@ -137,6 +139,13 @@ class TrainerJob:
         self._until_closed.close()
         with self.methods.originals():
             self.loop.close()
+
+    def _close_at_exit(self) -> None:
+        try:
+            self.close()
+        except PeerLost:
+            if not self.state.is_whole:  # else no rank needs another, and one may merge or upload beyond --timeout
+                raise
 
     # --- training
 

@@ -8,6 +8,6 @@ state.py            which of the two it is, and whether the script has changed i
 foreign_weights.py  the other stages' values: kept from the split, read from --init, or fetched
 checksums.py        what tells changed tensors from unchanged ones
 call_vote.py        whether all stages call the model, so that it can run through them
-saving.py           saving and uploading, on any of the ranks
+saving.py           saving and uploading, on any of the ranks, into a `save_directory.py`
 rescue.py           saving before a refusal ends the script
 """

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -118,7 +119,7 @@ class ForeignWeights:
                 _check_room([offer.size for offer in outdated.values()], workers=world.local_size)
                 values = self._read_from_init(outdated)
                 wanted = outdated.keys() - values.keys()
-            except (OSError, MemoryError) as error:
+            except (OSError, MemoryError, torch.OutOfMemoryError) as error:
                 problem = self._describe(error)
 
         barrier(group, world.timeout_s)  # unlike a transfer, it waits for a stage that is still reading
@@ -216,10 +217,10 @@ class ForeignWeights:
             return f"no stage has {missing} in its state dict"
         return None
 
-    def _describe(self, error: OSError | MemoryError) -> str:
+    def _describe(self, error: Exception) -> str:
         world = self._loop.world
         rank = f"rank {world.rank} on {world.host}"
-        if isinstance(error, MemoryError):
+        if not isinstance(error, OSError):
             return f"{rank} has too little memory ({first_line(error)})"
         directory = host_store().directory
         return f"{rank} cannot write weights to {directory} ({first_line(error)}; {DIRECTORY_VARIABLE} names another)"
@@ -256,3 +257,4 @@ def _check_room(sizes: list[int], *, workers: int) -> None:
     available_bytes = available_memory()
     if needed_bytes > available_bytes:
         raise MemoryError(f"{human_bytes(needed_bytes)} are needed, and {human_bytes(available_bytes)} available")
+    np.empty(small_bytes + in_transit_bytes, dtype=np.uint8)  # a limit of the process shows only in an allocation

@@ -11,13 +11,10 @@ No write is a collective, so a barrier or an exit may follow it. Files get their
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import inspect
 import json
 import os
-import re
-import shutil
 import sys
 import time
 from collections import Counter
@@ -25,28 +22,30 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial, wraps
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
+import torch
 import transformers
 from huggingface_hub import CommitInfo
 from torch import nn
+from torch.utils.dlpack import from_dlpack
 from transformers.utils.hub import PushToHubMixin
 
-from pipeline.api.export import saving_on_this_rank
+from pipeline.api.export import export_model, saving_on_this_rank
+from pipeline.api.hf_trainer.whole.save_directory import has_file, has_weights_since, locked, newest_file, staging_for
 from pipeline.api.own_module import replaced
-from pipeline.api.result import Result
 from pipeline.cluster.progress import SharedValues, StoreValues
 from pipeline.cluster.world import World
 from pipeline.core import patches
+from pipeline.core.log import get_logger
 from pipeline.settings import Settings
+
+logger = get_logger(__name__)
 
 SAVE_PATIENCE_S = 2.0  # for the main rank to begin the same save
 UPLOAD_PATIENCE_S = 30.0  # longer, since two uploads to one repository may conflict
 WRITE_TIMEOUT_S = 6 * 3600.0  # for it to finish either; an elastic job, which may have lost it, waits for --timeout
 _POLL_S = 0.02
-_SHARD = re.compile(r"(?P<stem>.+?)(?P<number>-\d{5}-of-\d{5})?\.(safetensors|bin)")
-_CARD = "README.md"
 
 
 class Saving:
@@ -62,6 +61,7 @@ class Saving:
         self._is_main = False
         self._job_token = ""
         self._period = 0
+        self._whole_since = 0.0  # the time of the first period
         self._write_timeout_s = world.timeout_s if settings.elastic else WRITE_TIMEOUT_S
         self._counts = Counter[str]()  # how often this rank has made each save
         self._is_writing = False
@@ -72,6 +72,8 @@ class Saving:
         self._job_token = job_token
         self._is_main = is_main
         self._period += 1
+        if self._period == 1:
+            self._whole_since = time.time()
         self._counts.clear()
 
     # --- what scripts call
@@ -97,21 +99,29 @@ class Saving:
         Args:
             more_files: writes the rest of a Trainer's directory, which only the main rank's host needs.
         """
+        path = path.expanduser()
+        directory = path.parent if path.suffix == ".safetensors" else path
 
         def write() -> None:
-            Result(settings=self._settings, _weights={}, _model=model).export(path, processing_class=False)
+            with ExitStack() as stack:
+                stack.enter_context(_separate_storages(model))
+                target = path
+                # An export removes the weights that it finds, such as the merged model beside this adapter.
+                if path == directory and has_weights_since(directory, self._whole_since):
+                    target = Path(stack.enter_context(staging_for(directory)))
+                export_model(model, {}, target, init=self._settings.init)
+            logger.info("exported %s on %s", path, self._world.host)
             if more_files is not None:
                 more_files()
 
-        directory = path.parent if path.suffix == ".safetensors" else path
-        self._save(directory.expanduser(), f"export {path.name}", write, on_every_host=more_files is None)
+        self._save(directory, f"export {path.name}", write, on_every_host=more_files is None)
 
     def save_pretrained(self, model: nn.Module, stock: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         """Stand in for `stock`, which is a model's `save_pretrained`."""
         options = named_arguments(stock, args, kwargs)
         directory = Path(options.pop("save_directory"))
         if self._is_writing or directory.is_file():  # the libraries have their own answers to a file
-            with saving_on_this_rank(model):
+            with saving_on_this_rank(model), _separate_storages(model):
                 stock(*args, **kwargs)
             return
         may_write = options.pop("is_main_process", True)
@@ -122,11 +132,11 @@ class Saving:
         def write() -> None:
             if not may_write:
                 return
-            with saving_on_this_rank(model):
+            with saving_on_this_rank(model), _separate_storages(model):
                 if options.get("push_to_hub"):  # in place, so that the files stay if the upload fails
                     stock(str(directory), **options)
                 else:
-                    with _staging_for(directory) as staging:
+                    with staging_for(directory) as staging:
                         stock(staging, **options)
 
         self._save(directory, f"{type(model).__name__} {plain_options}", write, on_every_host=True)
@@ -168,9 +178,9 @@ class Saving:
         newest = None
         self._announce(f"{key}/begun", True)
         try:
-            with _locked(directory):
+            with locked(directory):
                 write()
-                newest = _newest_file(directory)
+                newest = newest_file(directory)
         finally:
             self._announce(f"{key}/done", newest)
 
@@ -178,13 +188,13 @@ class Saving:
         self, key: str, directory: Path, write: Callable[[], None], *, on_every_host: bool
     ) -> None:
         if not self._read(f"{key}/begun", SAVE_PATIENCE_S):
-            with _locked(directory):
+            with locked(directory):
                 if not self._read(f"{key}/begun", 0.0):  # if the main rank comes now, its files replace these
                     write()
                     return
         newest = self._read(f"{key}/done", self._write_timeout_s)
-        if newest is None or (on_every_host and not _has_file(directory, *newest)):
-            with _locked(directory):
+        if newest is None or (on_every_host and not has_file(directory, *newest)):
+            with locked(directory):
                 write()
 
     def _next_key(self, description: str) -> str:
@@ -235,48 +245,16 @@ def _as_method(replacement: Callable[..., Any], stock: Any) -> Callable[..., Any
 
 
 @contextmanager
-def _locked(directory: Path) -> Iterator[None]:
-    """Let a host's ranks write to a directory in turn. The lock ends with its holder, also after a kill."""
-    with ExitStack() as stack:
-        with suppress(OSError):  # the write reports a bad path, and is safe on a file system without locks
-            directory.mkdir(parents=True, exist_ok=True)
-            descriptor = os.open(directory, os.O_RDONLY)
-            stack.callback(os.close, descriptor)
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+def _separate_storages(model: nn.Module) -> Iterator[None]:
+    """Give each parameter in a stage's flat buffer a storage of its own in the body, in host memory.
+
+    The libraries would copy them all on their device, and count the whole buffer towards the size of a shard.
+    """
+    with ExitStack() as undo:
+        for parameter in model.parameters():
+            if type(parameter) is not nn.Parameter or parameter.is_meta or parameter.layout is not torch.strided:
+                continue
+            if parameter.requires_grad and parameter.untyped_storage().nbytes() > parameter.nbytes:
+                undo.callback(setattr, parameter, "data", parameter.data)
+                parameter.data = from_dlpack(parameter.data.cpu())  # on a CPU, this is the same memory
         yield
-
-
-@contextmanager
-def _staging_for(directory: Path) -> Iterator[str]:
-    """Yield a temporary directory, whose files then have the effect of a `save_pretrained` to `directory`."""
-    with TemporaryDirectory(dir=directory, prefix=".saving-") as staging:
-        with suppress(FileNotFoundError):
-            shutil.copy2(directory / _CARD, staging)  # peft updates the model card that it finds
-        yield staging
-        _move_files(Path(staging), directory)
-
-
-def _move_files(source: Path, target: Path) -> None:
-    """Move all files, and remove the shards of an earlier save of the same weights, as transformers does."""
-    names = {str(path.relative_to(source)) for path in source.rglob("*") if path.is_file()}
-    for name in sorted(names):
-        (target / name).parent.mkdir(parents=True, exist_ok=True)
-        (source / name).replace(target / name)
-    stems = {match["stem"] for match in map(_SHARD.fullmatch, names) if match}
-    for path in target.iterdir():
-        match = _SHARD.fullmatch(path.name)
-        if match and match["number"] and match["stem"] in stems and path.name not in names:
-            path.unlink(missing_ok=True)
-
-
-def _newest_file(directory: Path) -> tuple[int, str] | None:
-    """Return the time and the name of the file by which another rank can tell whether it shares the directory."""
-    with suppress(OSError):
-        return max(((path.stat().st_mtime_ns, path.name) for path in directory.iterdir()), default=None)
-    return None
-
-
-def _has_file(directory: Path, written_ns: int, name: str) -> bool:
-    with suppress(OSError):
-        return (directory / name).stat().st_mtime_ns >= written_ns
-    return False

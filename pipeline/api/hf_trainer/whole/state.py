@@ -29,7 +29,6 @@ from pipeline.models.replay.released import before_release, give_value
 from pipeline.models.replay.units import named_state
 from pipeline.models.tensor_subclasses import flattened
 from pipeline.replicas.collectives import Problem
-from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 
 
 class _Start(NamedTuple):
@@ -108,11 +107,11 @@ class ModelState:
         """Get the other stages' weights on all ranks, or return why one cannot. All call it, in a call of the job."""
         try:
             problem = Problem(self._foreign.fetch())
-            return self._loop.worker.collectives.agree(problem, patient=True, if_cut_off=problem).text
-        except (RuntimeError, *DEFERRED_ERRORS) as error:
-            if not (is_secondary(error) or isinstance(error, DEFERRED_ERRORS)):
+        except Exception as error:
+            if not is_secondary(error):
                 raise
-            return f"another rank has gone away or is too slow ({first_line(error)})"
+            problem = Problem(f"another stage has gone away or is too slow ({first_line(error)})")
+        return self._loop.worker.collectives.agree(problem, patient=True, if_cut_off=problem).text
 
     def make_whole(self) -> None:
         """Hand the model to the script, after `fetch` has succeeded."""
