@@ -14,7 +14,7 @@ PRELOAD = ("pipeline.api.fit", "transformers.modeling_utils")
 
 
 def run_scenarios(directory):
-    os.environ["HETURUN_ARGS"] = "--placement 2x1 --partition uniform --batch-size 8 --device cuda --tf32 off"
+    os.environ["HETURUN_ARGS"] = "--placement 2x1 --partition 2,3 --batch-size 8 --device cuda --tf32 off"
     after_training.main(directory, "lora", "full")
     script = after_training.Script("gradients", directory)
     mark_trainer_program()  # so that a forward has gradients

@@ -133,6 +133,12 @@ def barrier():
         dist.barrier()
 
 
+@contextmanager
+def flags(text):
+    with patch.dict(os.environ, HETURUN_ARGS=f"{os.environ.get('HETURUN_ARGS', '')} {text}"):
+        yield
+
+
 def halve_mlps(model):
     for layer in model.model.layers:
         layer.mlp.down_proj.weight.data.mul_(0.5)  # through `.data`, which no version counter sees
@@ -214,7 +220,8 @@ def full(script):
     trainer.train()
     results["trained twice"] = state(model)
     second = script.trainer(model, learning_rate=0.02)
-    second.train()
+    with flags("--partition 3,2"):
+        second.train()
     results["a second trainer"] = state(model)
 
     if script.rank == 0:
@@ -249,6 +256,7 @@ def gradients(script):
         script.results["some: gradients"] = {name: weight.grad.cpu() for name, weight in model.named_parameters()}
 
 
+@flags("--partition balanced")  # the two losses give different blocks
 def sft_then_dpo(script):
     import trl
 
@@ -275,12 +283,6 @@ def sft_then_dpo(script):
     script.results["adapters"] = state(dpo.model)
     merged = dpo.model.merge_and_unload()
     script.results["a trainer for the merged model"] = loss(script.trainer(merged))
-
-
-@contextmanager
-def flags(text):
-    with patch.dict(os.environ, HETURUN_ARGS=f"{os.environ.get('HETURUN_ARGS', '')} {text}"):
-        yield
 
 
 def _quantised(script, kind, *, on_meta):

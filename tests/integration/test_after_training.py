@@ -34,7 +34,9 @@ JOBS = {  # name -> the launcher's flags, the script's, the scenarios; `refused`
 def launch(directory, launcher_flags, flags, scenarios, **environment):
     layout = layout_of(flags)
     command = (sys.executable, after_training.__file__, str(directory), *scenarios)
-    flags += f" --partition uniform --batch-size {8 // len(layout.depths)}"
+    flags += f" --batch-size {8 // len(layout.depths)}"
+    if set(layout.depths) == {2} and "zb-v" not in flags:
+        flags += " --partition 2,3"  # one layer on each stage
     launcher = ("-w", str(layout.size), *launcher_flags.split())
     return heturun(*launcher, *command, cwd=directory, HETURUN_ARGS=flags, **environment)
 

@@ -25,9 +25,7 @@ def test_both_hosts_get_the_whole_model_and_load_what_they_save(tmp_path):
             "w1",
             [*HETURUN, "-i", str(net.key), "-c", "two.yml", *script],
             cwd=tmp_path,
-            env=clean_environment(
-                HETURUN_ARGS="--placement 2x1 --partition uniform --batch-size 8", OMP_NUM_THREADS="1"
-            ),
+            env=clean_environment(HETURUN_ARGS="--placement 2x1 --partition 2,3 --batch-size 8", OMP_NUM_THREADS="1"),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
