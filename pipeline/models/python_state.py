@@ -56,6 +56,7 @@ class Reachable:
         holders: name -> a container, a variable, a closure cell or a random generator. A module's attributes have the
             module's path as their name, and its parameters, buffers and submodules the path with "._buffers" and so on.
         tensors, arrays, modules: id -> (name, object).
+        long_lists: likewise, the lists that are too long to be looked into.
     """
 
     def __init__(
@@ -70,6 +71,7 @@ class Reachable:
         self.holders: dict[str, Any] = {}
         self.tensors: dict[int, tuple[str, Tensor]] = {}
         self.arrays: dict[int, tuple[str, np.ndarray[Any, Any]]] = {}
+        self.long_lists: dict[int, tuple[str, list[Any]]] = {}
         self.modules: dict[int, tuple[str, nn.Module]] = {}
         self._functions, self._libraries = functions, libraries
         self._data: set[int] = set()  # the ids of objects of libraries that are looked into
@@ -96,6 +98,8 @@ class Reachable:
                 self._hold(name, value)
                 items = value.items() if isinstance(value, dict) else enumerate(value)
                 yield from ((f"{name}[{key!r:.40}]", each) for key, each in items if type(each) not in _SCALARS)
+            elif isinstance(value, list):
+                self.long_lists[id(value)] = name, value
         elif type(value) is np.ndarray:
             self.arrays[id(value)] = name, value
         elif isinstance(value, Tensor):

@@ -153,7 +153,7 @@ def own_loss(run):
             return (loss, outputs) if return_outputs else loss
 
     trainer = _causal_trainer(run, PerSample)
-    trainer.records = []
+    trainer.records = [0.0] * 10_001  # as after many evaluations
     seen = {"before training": trainer.evaluate()}
     trainer.train()
     for habit in ("none", "records", "calls twice", "draws"):
@@ -165,7 +165,7 @@ def own_loss(run):
     activations = []
     trainer.model.model.norm.register_forward_hook(lambda module, inputs, output: activations.append(output))
     seen["hook"] = run.evaluate(trainer, "hook")
-    return seen | {"records": trainer.records, "activations": activations}
+    return seen | {"records": trainer.records[10_000:], "activations": activations}
 
 
 def own_step(run):
@@ -211,7 +211,7 @@ def seq2seq(run):
     return seen | {"generated": run.predict(trainer, "generated")}
 
 
-def _of_trl(run, name, model, rows, *, arguments=(), **more):
+def _of_trl(run, name, model, rows, *, kind=None, arguments=(), **more):
     import trl
 
     import datasets

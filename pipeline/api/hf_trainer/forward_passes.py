@@ -23,6 +23,10 @@ class NotInStages(UserError):
     """A function cannot run through the stages; all stages of the pipeline raise it. Its text completes "since"."""
 
 
+class HasSideEffects(NotInStages):
+    """The function has run, but has done more than return its result."""
+
+
 class ForwardPasses:
     """Runs functions of the model in evaluation mode and without gradients. All stages call each method."""
 
@@ -71,20 +75,23 @@ class ForwardPasses:
                 self._has_current_ties = rank.keeps_borrowed_weights
             worker.run_forwards(inputs, (torch.ones(1),) * len(inputs), recorder)
 
-        local_problem = None
-        if isinstance(recorder.error, NotInStages):
-            local_problem = str(recorder.error)
-        elif recorder.error is not None:
-            reason = " ".join(str(recorder.error).split())
-            local_problem = f"stage {world.stage} has failed with {type(recorder.error).__name__}: {reason:.300}"
-        elif effects is not None:
-            local_problem = effects.describe()
-        problems = [problem for problem in self._gather(local_problem) if problem]
+        local_effect = None if effects is None else effects.describe()
+        reports = self._gather([self._describe(recorder.error), local_effect])
+        problems: list[NotInStages] = [NotInStages(failure) for failure, _ in reports if failure]
+        problems += [HasSideEffects(effect) for _, effect in reports if effect]
         if problems:
             if effects is not None:
                 effects.undo()
-            raise NotInStages(problems[0]) from recorder.error
+            raise problems[0] from recorder.error
         return list(transfer(recorder.results, world.pipeline_group(), source=world.last_worker))
+
+    def _describe(self, error: Exception | None) -> str | None:
+        if error is None:
+            return None
+        if isinstance(error, UserError):  # without its remedy, which is meant for training
+            return str(error).partition("; ")[0]
+        reason = " ".join(str(error).split())
+        return f"stage {self._world.stage} has failed with {type(error).__name__}: {reason:.300}"
 
     def _gather(self, value: Any) -> list[Any]:
         world = self._world

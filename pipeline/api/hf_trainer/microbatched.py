@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from pipeline.api.hf_trainer.batches import Division, microbatch, shares
-from pipeline.api.hf_trainer.forward_passes import NotInStages
+from pipeline.api.hf_trainer.forward_passes import HasSideEffects, NotInStages
 from pipeline.loading.counting import Count
 from pipeline.models.replay.rows import Rows
 
@@ -136,6 +136,8 @@ class Microbatched:
         try:
             (together,) = run([microbatch(few, items=items)], True)
             apart = self._in_parts(run, few, [range(half), range(half, 2 * half)], items, is_test=True)
+        except HasSideEffects:
+            raise
         except NotInStages:  # the code may need the whole batch; if not, it fails on that too
             return False
         return apart is not None and are_close(together, apart, self._tolerance)

@@ -56,6 +56,10 @@ class SideEffects:
         self._of_hooks = PythonState(of_hooks.holders)
         self._kept_by_hooks = _activations_in(of_hooks)
 
+        # Records grow long over many evaluations.
+        long_lists = [*of_code.long_lists.values(), *of_hooks.long_lists.values()]
+        self._lengths = [(name, values, len(values)) for name, values in long_lists]
+
         generators = {"torch": torch.default_generator, "numpy": np.random.mtrand._rand, "random": random._inst}
         if device.type == "cuda":
             generators["cuda"] = torch.cuda.default_generators[device.index]
@@ -69,6 +73,7 @@ class SideEffects:
         changed = list(self._of_code.changes())
         changed += [name for name, tensor, version, _ in self._tensors if tensor._version != version]
         changed += [name for name, array, before in self._arrays if array.tobytes() != before.tobytes()]
+        changed += [name for name, values, length in self._lengths if len(values) != length]
         if changed:
             return f"its code changes {changed[0]}"
         if _activations_in(self._reach_hooks()).keys() - self._kept_by_hooks.keys():
@@ -82,6 +87,8 @@ class SideEffects:
         self._of_code.restore()
         self._of_hooks.restore()
         self._generators.restore()
+        for _, values, length in self._lengths:
+            del values[length:]
         for _, tensor, version, value in self._tensors:
             if tensor._version != version:
                 tensor.detach().copy_(value)
