@@ -156,7 +156,8 @@ def test_a_program_that_trains_in_another_way_gets_one_line(tmp_path, code, mess
     command = (*LAUNCH, "--launcher", "local", PYTHON, "other.py")
     done = subprocess.run(command, cwd=tmp_path, env=clean_environment(), capture_output=True, text=True, timeout=120)
     assert done.returncode == 2
-    (line,) = done.stderr.splitlines()
+    heading, line = done.stderr.splitlines()
+    assert heading.endswith("exited with status 2:")
     assert message in line
 
 
