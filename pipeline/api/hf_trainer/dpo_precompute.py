@@ -114,7 +114,7 @@ class PrecomputeMixin(WholeModelMixin):
                 if job.pipeline % pipelines < len(turn):
                     local_parts = self._reference_pass(job, dataset, turn[job.pipeline % pipelines], size)
                 for source, source_rows in enumerate(turn):
-                    parts += job.from_pipeline(source, local_parts) if pipelines > 1 else local_parts
+                    parts += job.peers.from_pipeline(source, local_parts) if pipelines > 1 else local_parts
                     progress.update(len(source_rows))
         return parts
 

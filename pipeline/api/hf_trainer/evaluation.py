@@ -88,8 +88,8 @@ class EvaluationMixin(TrainerBase):
         job = self._ensure_started(dataloader)
         job.synchronise()
         loss_only = self.args.prediction_loss_only if prediction_loss_only is None else prediction_loss_only
-        batches: Any = EvaluationBatches(dataloader, job.batch_group)
-        with job.evaluating(), ExitStack() as stack:
+        batches: Any = EvaluationBatches(dataloader, job.peers.batch_group)
+        with job.methods.evaluating(), ExitStack() as stack:
             stack.callback(setattr, self.callback_handler, "eval_dataloader", dataloader)  # one rank may read this
             if job.is_split or job.loop.batch.max_microbatches > 1:
                 stack.enter_context(self._stepping_through_the_stages())
@@ -159,7 +159,7 @@ class EvaluationMixin(TrainerBase):
 
         def prediction_step(*_: Any, **__: Any) -> Any:
             source = next(sources)
-            return job.from_pipeline(source, results.popleft() if source == job.pipeline else None)
+            return job.peers.from_pipeline(source, results.popleft() if source == job.pipeline else None)
 
         with (
             patches.SHARED_EVALUATION.applied(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, ClassVar
 from weakref import WeakSet
@@ -17,7 +17,7 @@ from pipeline.api.generation import Generation
 from pipeline.api.hf_trainer.batches import GlobalBatch, Step, microbatch
 from pipeline.api.hf_trainer.checks import options_of
 from pipeline.api.hf_trainer.differing_data import SEED_REMEDY, TrainingData
-from pipeline.api.hf_trainer.exchange import BatchGroup, sendable
+from pipeline.api.hf_trainer.exchange import sendable
 from pipeline.api.hf_trainer.forward_passes import ForwardPasses
 from pipeline.api.hf_trainer.gradients import UpdateGradients
 from pipeline.api.hf_trainer.loss import TrainerLoss
@@ -233,9 +233,6 @@ class TrainerJob:
         """Whether the ranks have loaded different training batches."""
         return self._updates.data_differ
 
-    def showing_gradients(self) -> AbstractContextManager[None]:
-        return self.gradients.showing()
-
     # --- between two updates
 
     def vote(self, wishes: Iterable[str] = ()) -> Vote:
@@ -269,9 +266,6 @@ class TrainerJob:
             raise
         self._updates.live = [pipeline for pipeline in live if pipeline not in vote.leaving]
 
-    def of_main(self, value: Any) -> Any:
-        return self.peers.of_main(value)
-
     # --- between the Trainer's calls
 
     def note_training(self) -> None:
@@ -298,23 +292,13 @@ class TrainerJob:
 
     # --- evaluation
 
-    @property
-    def batch_group(self) -> BatchGroup:
-        return self.peers.batch_group
-
-    def evaluating(self) -> AbstractContextManager[None]:
-        return self.methods.evaluating()
-
-    def from_pipeline(self, source: int, value: Any) -> Any:
-        return self.peers.from_pipeline(source, value)
-
     def compare_evaluation_data(self, own_checksum: int, name: str) -> None:
         """Warn if the ranks have loaded different batches in the evaluation whose metrics have this prefix."""
         with self.call():
             self.loop.agree("evaluate")
             if self.peers.are_alike(own_checksum):
                 return
-        source = self.batch_group.source
+        source = self.peers.batch_group.source
         effect = f"all get the metrics of rank {source}'s samples alone, and the predictions in its order"
         if self.loop.worker.collectives.is_elastic:
             effect += " or in that of their own pipeline's first stage"

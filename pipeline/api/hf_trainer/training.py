@@ -128,7 +128,7 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
                 return after_batch(*more, **named)
 
         def on_optimizer_step(*more: Any, **named: Any) -> Any:
-            with self._running.showing_gradients():
+            with self._running.gradients.showing():
                 return after_update(*more, **named)
 
         with (
@@ -249,7 +249,7 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         vote = self._agree()
         if self._running.data_differ:  # the loop has counted this rank's own batches
             counted = [self.current_flos, self.state.num_input_tokens_seen]
-            self.current_flos, self.state.num_input_tokens_seen = self._running.of_main(counted)
+            self.current_flos, self.state.num_input_tokens_seen = self._running.peers.of_main(counted)
         if vote.signal:
             control.should_evaluate = False
             control.should_save = False
