@@ -61,11 +61,17 @@ def _adapt_every_trainer(module: Any) -> None:
     """Choose the class when an object is made, which covers subclasses and any way to import the stock class."""
     stock = module.Trainer
     initialise_stock = stock.__init__
+    stock_step = stock.training_step
 
     @wraps(initialise_stock)  # for inspect.signature(Trainer)
     def create(kind: type, /, *_: Any, **__: Any) -> Any:
         from pipeline.api.hf_trainer.trainer import adapt_trainer
 
+        if stock.training_step is not stock_step:
+            raise UserError(
+                "--trainer: the program has replaced Trainer.training_step, which the pipeline would bypass; put the "
+                "change into compute_loss"
+            )
         _has_trainer.set()
         return object.__new__(adapt_trainer(kind))
 

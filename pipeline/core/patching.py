@@ -46,8 +46,8 @@ class Patch:
             target = self.targets.split()[declared.index(name)]
             version = getattr(sys.modules.get(self.library), "__version__", "as installed")
             raise UserError(
-                f"{self.library} {version} has no {target}, which heturun relies on; install a version that "
-                "docs/reference/limits.md lists as tested"
+                f"{self.library} {version} has no {target}, which heturun relies on; install an earlier version of it, "
+                "or a later one of heturun"
             )
 
     def original(self, owner: object, name: str) -> Any:

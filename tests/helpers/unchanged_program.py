@@ -119,7 +119,8 @@ def own_classes(folder, batch_size):
             return self.args.weight * super().compute_loss(*more, **named)
 
     assert "train_dataset" in inspect.signature(Trainer).parameters
-    trainer = Weighted(model=llama(), args=arguments(folder, batch_size), train_dataset=rows(24))
+    args = arguments(folder, batch_size, ddp_backend="gloo" if WORLD_SIZE > 1 else None)
+    trainer = Weighted(model=llama(), args=args, train_dataset=rows(24))
     assert isinstance(trainer, Weighted)
     return train(trainer)
 

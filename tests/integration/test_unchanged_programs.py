@@ -148,8 +148,9 @@ def test_a_script_may_import_heturun_after_its_arguments(output_of, tmp_path):
         ("import os; os.execvp('torchrun', ['torchrun', 'absent.py'])", "launcher of its own (torchrun)"),
         ("import torch; torch.multiprocessing.spawn(print)", "launcher of its own (torch.multiprocessing.spawn)"),
         ("import accelerate; accelerate.Accelerator(cpu=True).backward(0)", "trains with Accelerate"),
+        ("from transformers import Trainer; Trainer.training_step = print; Trainer()", "has replaced Trainer."),
     ],
-    ids=["none", "subprocess", "shell", "exec", "spawn", "loop"],
+    ids=["none", "subprocess", "shell", "exec", "spawn", "loop", "step"],
 )
 def test_a_program_that_trains_in_another_way_gets_one_line(tmp_path, code, message):
     (tmp_path / "other.py").write_text(code)

@@ -22,6 +22,8 @@ FUNCTION_MAKERS = ("partial", "partialmethod", "MethodType", "property", "static
 # File -> attributes that only look like patches.
 NO_PATCHES = {
     # of heturun's own objects
+    "api/hf_trainer/evaluation_steps.py": "*",
+    "api/hf_trainer/forward_passes.py": "*",
     "api/hf_trainer/loss_mean.py": "change_trained",
     "api/hf_trainer/whole/state.py": "serve_lone_call",
     "cluster/rendezvous.py": "reach",
@@ -74,7 +76,7 @@ def assignments_by(call: ast.Call) -> Iterator[tuple[ast.expr, str, ast.expr | N
     if function in ("setattr", "__setattr__") and len(call.args) == 3:
         yield call.args[0], name_in(call.args[1]), call.args[2]
     elif function == "replaced" and call.args and call.keywords:
-        yield call.args[0], COMPUTED, None  # it checks nothing, and so is only for `self`
+        yield call.args[0], COMPUTED, None  # it checks nothing, and so is only for heturun's own objects
     elif function in ("update", "setdefault") and (owner := owner_of_dict(getattr(call.func, "value", None))):
         for argument in call.args[:1]:
             yield owner, name_in(argument), None

@@ -17,6 +17,7 @@ from pipeline.core.attempt import current_attempt
 from pipeline.core.log import get_logger
 from pipeline.core.options.flags import option
 from pipeline.core.shares import proportional_shares
+from pipeline.core.trainer_program import is_trainer_program
 from pipeline.errors import UserError
 from pipeline.sync.config import selecting_option
 from pipeline.sync.registry import FOR_TRAINER
@@ -70,6 +71,7 @@ _NEEDS_OFF = {  # argument -> why it must not be set
     "debug": "its hooks read the weights of all layers",
     "activation_offloading": "it expects each backward right after its forward",
 }
+_TUNE_DDP = ("ddp_backend", "ddp_bucket_cap_mb", "ddp_static_graph")  # an unchanged program may keep them
 _NEEDS_ON = {
     "average_tokens_across_devices": "the loss is always a mean over the global batch",
     "ddp_broadcast_buffers": _OWN_GROUPS,
@@ -161,6 +163,8 @@ def check_arguments(args: Any) -> None:
     """Raise `UserError` if `TrainingArguments` ask for something that a pipeline cannot do."""
     refused = [(name, why) for name, why in _NEEDS_OFF.items() if getattr(args, name, None)]
     refused += [(name, why) for name, why in _NEEDS_ON.items() if getattr(args, name, None) is False]
+    if is_trainer_program():
+        refused = [(name, why) for name, why in refused if name not in _TUNE_DDP]
     problems = [(f"{name}={getattr(args, name)}", why) for name, why in refused]
     if args.accelerator_config.dispatch_batches:
         problems.append(("dispatch_batches=True in accelerator_config", "every rank reads the global batch"))
