@@ -42,5 +42,6 @@ if __name__ == "__main__":
     planner = Planner(sys.argv.pop(1), int(sys.argv.pop(1)))
     mock.patch("heturun.replan.replanner.replan", planner).start()
     mock.patch("heturun.replan.policy.ReplanState.repays", return_value=True).start()
+    mock.patch("heturun.replan.policy.ReplanState._rest_s", 0.0).start()
     sys.argv[1:1] = ["--replan-after", "3600"]
     sys.exit(main())

@@ -300,10 +300,10 @@ def test_a_relayed_host_waits_for_a_new_launcher_which_may_do_without_the_relay(
         with closing(wire.connect(f"127.0.0.1:{site.port}", key, timeout_s=LIMIT_S)) as unadmitted:
             request = {"type": OPEN, "token": "", "member": first.alive()[1].id, "service": 0, "attempt": first.attempt}
             assert requests.request(unadmitted, request)["refused"]
-        first.paused = True
+        first.superseded = True  # so it ends no service, like a launcher that is killed
     for relay in (True, False):
         with site.members(relay=relay) as later:
-            assert len(later.alive()) == 2
+            assert [member.name for member in later.alive()] == ["localhost", socket.gethostname()]
             number = site.attempt(later)
             assert site.started("elsewhere")["HETURUN_ATTEMPT"] == str(number)
             assert ("HETURUN_RELAY_GATEWAY" in site.started("elsewhere")) == relay
