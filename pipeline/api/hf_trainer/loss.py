@@ -13,6 +13,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property
 from typing import Any
 
+import transformers
 from torch import Tensor, nn
 
 from pipeline.api.hf_trainer.dpo import Reference, reference_of
@@ -25,6 +26,12 @@ from pipeline.models.tensor_access import tensors_in
 LONG_RUN_STEPS = 100_000  # stands for the length of a run that has not begun
 # Arguments that differ between hosts or attempts, and that no loss depends on.
 _OF_PROCESS = ("output_dir", "logging_dir", "run_name", "local_rank", "resume_from_checkpoint", "distributed_state")
+# What transformers, TRL and heturun add to a trainer after its construction, to keep track of the run.
+_OF_RUN = (
+    *("_globalstep_last_logged", "_initial_global_step", "_initial_num_input_tokens_seen", "_tr_loss"),
+    *("_total_loss_scalar", "_eval_dataloaders", "model_preparation_time", "push_in_progress"),
+    *("_metrics", "_total_train_tokens", "_precompute_ref_logps", "_identify"),
+)
 
 
 class TrainerLoss:
@@ -65,7 +72,10 @@ class TrainerLoss:
         """Return what the loss depends on, beside the model; this and the next two methods make a `StatefulLoss`."""
         trainer = self._trainer
         code = self.own_code()
-        code.pop("self._identify", None)  # ours, and it refers to the whole job
+        for name in self._attributes_of_subclass():
+            is_method_of_loop = callable(getattr(transformers.Trainer, name, None))  # heturun wraps some of those
+            if is_method_of_loop or name in _OF_RUN:
+                del code[f"self.{name}"]
         arguments = {name: value for name, value in vars(trainer.args).items() if name not in _OF_PROCESS}
         inherited = [trainer.label_smoother, trainer.label_names, trainer.model_accepts_loss_kwargs]
         return [code, arguments, inherited, self.other_models(), self.has_labels]
