@@ -78,7 +78,7 @@ class CheckpointMixin(TrainerBase):
     def _share_best_checkpoint(self) -> None:
         """Adopt the main rank's best checkpoint. Each rank has looked for its directory, perhaps before it existed."""
         own_path = self.state.best_model_checkpoint
-        main_path = self._running.of_main(own_path and str(own_path))
+        main_path = self._running.peers.of_main(own_path and str(own_path))
         if main_path is not None and Path(main_path).name != Path(own_path or "").name:
             self.state.best_model_checkpoint = os.path.join(self.args.output_dir, Path(main_path).name)
 
