@@ -255,6 +255,8 @@ def _dpo(run, model, *, resume=None, arguments=(), **more):
     seen = {"loss": run.evaluate(trainer, "loss")}
     if hasattr(trainer.model, "peft_config"):
         seen["new data"] = trainer.evaluate(datasets.Dataset.from_list(_pairs(3)))
+    if trainer.args.precompute_ref_log_probs:  # the rewards start at 0, so the rounding of other batches decides it
+        del trainer.state.log_history[0]["rewards/accuracies"]
     weights = {name: weight.detach().clone() for name, weight in trainer.model.named_parameters()}
     return seen | {"log": trainer.state.log_history, "weights": weights}
 

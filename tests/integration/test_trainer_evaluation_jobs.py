@@ -36,6 +36,7 @@ JOBS = {  # name -> ranks, flags, scenarios; the global batch is 8
     "2x1_further": (2, "--placement 2x1 --batch-size 8 --microbatches 4", FURTHER),
     "2+1": (3, "--placement 2+1 --microbatches 2", ("stock_step", "dpo_lora", "dpo_precomputed")),
     "V": (2, "--placement 2x1 --batch-size 8 --microbatches 4 --pipeline zb-v", ("own_loss", "dpo_lora")),
+    "chunked": (2, "--placement 2x1 --batch-size 8 --microbatches 4 --chunked-loss on", ("stock_step",)),
     "one_stage": (1, "--placement 1x1 --batch-size 8 --microbatches 4", ("stock_step", "dpo_lora")),
 }
 MICROBATCH = 2

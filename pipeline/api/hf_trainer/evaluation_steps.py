@@ -303,7 +303,7 @@ class EvaluationSteps:
         microbatched = self._functions[purpose]
 
         def run(microbatches: Sequence[Mapping[str, Any]], is_test: bool) -> list[Output]:
-            effects = SideEffects(job.model, self._device, code, vars(self._trainer), job.loss.other_models())
+            effects = SideEffects(job.model, self._device, code, self._owners(), job.loss.other_models())
             results = job.passes.run(
                 lambda model, part: as_plain(tuple(function(model, part))),
                 microbatches,
@@ -329,6 +329,14 @@ class EvaluationSteps:
             )
         return output
 
+    def _owners(self) -> dict[str, object]:
+        """Return, by name, the trainer and the modules whose attributes the loss was seen to assign."""
+        owners: dict[str, object] = {"self": self._trainer}
+        for name in self._job.loop.started.cut.recipe.plan.assigned:
+            path = name.rpartition(".")[0]
+            owners[f"model.{path}".rstrip(".")] = self._job.model.get_submodule(path)
+        return owners
+
     def _may_split(self) -> bool:
         """Whether a batch's rows may be independent. Under TRL they are, since its losses pair them after the model."""
         kind = self._job.loss_kind
@@ -346,7 +354,7 @@ class EvaluationSteps:
             raise NotInStages("the stages have different inputs")
         if is_training:
             raise NotInStages("the model is in training mode")
-        if any(plan.attributes.values()) or plan.assigned or plan.carried:
+        if any(plan.attributes.values()) or plan.carried:
             raise NotInStages("the forward leaves values in the model's attributes")
 
 

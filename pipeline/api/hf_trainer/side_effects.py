@@ -25,7 +25,7 @@ class SideEffects:
 
     Args:
         code: name -> a function, a class or an object.
-        attributes: a namespace whose entries the code may set, but whose values are not looked into.
+        owners: name -> an object whose attributes the code may set; their values are not looked into.
         other_models: such as a teacher; they are not looked into either.
     """
 
@@ -34,12 +34,13 @@ class SideEffects:
         model: nn.Module,
         device: torch.device,
         code: Mapping[str, Any],
-        attributes: dict[str, Any],
+        owners: Mapping[str, object],
         other_models: Sequence[nn.Module],
     ) -> None:
         self._models = [model, *other_models]
         of_code = Reachable(None, code, skip=self._models)
-        self._of_code = PythonState({"self": attributes, **of_code.holders})
+        attributes = {name: vars(owner) for name, owner in owners.items()}
+        self._of_code = PythonState(of_code.holders | attributes)
         self._tensors = [
             (name, tensor, tensor._version, tensor.detach().clone())
             for name, tensor in of_code.tensors.values()
