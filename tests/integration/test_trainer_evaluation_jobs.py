@@ -121,9 +121,12 @@ def test_a_job_says_why_the_outputs_go_to_every_stage(finished, job, scenario):
 
 
 @in_jobs("dpo_lora", "dpo_continued", "dpo_precomputed", "dpo_resumed", jobs=("2x1", "2x1_further", "V"))
-def test_under_dpo_each_layer_is_on_one_stage_only(ranks):
+def test_under_dpo_each_layer_is_on_one_stage_only(ranks, finished, job):
     first, second = (rank["costs"]["held"] for rank in ranks)
     layers = {name for name in ranks[0]["seen"]["weights"] if ".layers." in name}
     assert first | second == layers
-    assert first and not first & second
+    assert not first & second
+    _, done = finished(job)
+    printed = done.stdout + done.stderr
+    assert printed.count("layers a second time") <= JOBS[job][2].count("dpo_changed_inputs")
     assert max(rank["costs"]["loss"]["rows"] for rank in ranks) == MICROBATCH

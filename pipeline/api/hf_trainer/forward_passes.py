@@ -38,8 +38,12 @@ class ForwardPasses:
     @contextmanager
     def with_fixed_weights(self) -> Iterator[None]:
         """Send the tied weights once for all passes in the body, which must not change a weight."""
-        with replaced(self._loop.started, keeps_borrowed_weights=True), replaced(self, _has_current_ties=False):
-            yield
+        rank = self._loop.started
+        try:
+            with replaced(rank, keeps_borrowed_weights=True), replaced(self, _has_current_ties=False):
+                yield
+        finally:
+            rank.hide_borrowed_weights()
 
     def are_alike(self, value: Any) -> bool:
         """Wait for the other stages after the script's code has run, and return whether all have this JSON value."""
