@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from enum import IntEnum
@@ -18,7 +19,7 @@ from pipeline.api.own_module import redirect_dispatch_hooks
 from pipeline.cluster.stage_link import CONNECTING, StageLink
 from pipeline.cluster.world import World
 from pipeline.errors import PeerLost, UserError
-from pipeline.models.modes import saved_modes
+from pipeline.models.modes import all_modules, saved_modes
 from pipeline.models.quantised import move_attached
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.tensor_access import tensors_in
@@ -126,7 +127,7 @@ class Generation:
     def meet(self, args: Sequence[Any], kwargs: Mapping[str, Any], join_export: Callable[[], object]) -> None:
         """Wait until all stages are about to call the model with these arguments; raises as a call does."""
         if self._link is not None:
-            self._meet(self._link, fingerprint(args, kwargs), join_export)
+            self._meet(self._link, fingerprint(model, args, kwargs), join_export)
 
     def _meet(self, link: StageLink, arguments: int, join_export: Callable[[], object]) -> None:
         """Wait until all stages have called `generate` with the same arguments, and join their exports meanwhile."""
@@ -196,11 +197,20 @@ def labelled_prompt(
     return example
 
 
-def fingerprint(args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
-    """Return a checksum of the tensors and numbers in a call. Other objects, such as a streamer, may differ."""
+def fingerprint(model: nn.Module, args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
+    """Return a checksum of a call's tensors, numbers and adapters. Other objects, such as a streamer, may differ."""
     values = [*args, *(kwargs[name] for name in sorted(kwargs))]
     numbers = torch.tensor([value for value in values if isinstance(value, int | float)], dtype=torch.float64)
-    return checksum([numbers, *tensors_in(values)])
+    return zlib.crc32(adapter_switches(model).encode(), checksum([numbers, *tensors_in(values)]))
+
+
+def adapter_switches(model: nn.Module) -> str:
+    """Describe which of peft's adapters are in effect, which the weights do not show."""
+    switches = []
+    for module in all_modules(model):
+        if hasattr(type(module), "active_adapters") and isinstance(getattr(module, "disable_adapters", None), bool):
+            switches.append((module.active_adapters, module.disable_adapters))
+    return repr(switches)
 
 
 @contextmanager

@@ -177,6 +177,11 @@ def lora(script):
     for number in range(2):
         if script.is_stock or script.rank % 2 == number:
             script.call(f"some: prompt {number}", generated, model, PROMPT + number)
+    barrier()
+    if trainer.is_world_process_zero():
+        with model.disable_adapter():
+            results["main: without the adapter"] = generated(model)
+    results["with the adapter"] = generated(model)
     results["a copy"] = generated(copy.deepcopy(model))
 
     merged = model.merge_and_unload()

@@ -145,7 +145,7 @@ class ModelMethods:
         if not state.is_as_cut:
             self.notify(f"rank {self._world.rank} runs the whole model, which has other parameters than the stages")
             return self._alone(method, args, kwargs)
-        if not state.all_stages_call(f"{name} {fingerprint(args, kwargs)}"):
+        if not state.all_stages_call(f"{name} {fingerprint(model, args, kwargs)}"):
             self.notify(
                 f"rank {self._world.rank} runs the whole model, since not all stages make this call with the same "
                 "arguments and weights"

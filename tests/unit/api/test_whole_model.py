@@ -1,5 +1,6 @@
 """The parts of `hf_trainer/whole/` that need no job: checksums, the vote on a call, and who saves."""
 
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -105,3 +106,24 @@ def test_the_main_ranks_files_win_whichever_rank_comes_first(callers, written_by
         saves.begin_period("job", is_main=caller == "main")
         saves.save_pretrained(torch.nn.Identity(), stock, tmp_path / "model")
     assert {path.name: path.read_text() for path in (tmp_path / "model").iterdir()} == {"weights": written_by}
+
+
+def test_a_rank_does_not_take_an_earlier_save_of_the_main_rank_for_its_own(tmp_path):
+    world = SimpleNamespace(control=None, store=dist.HashStore())
+    main, other = (saving.Saving(world, SimpleNamespace(elastic=False)) for _ in range(2))
+    main.begin_period("job", is_main=True)
+    other.begin_period("job", is_main=False)
+    is_writing = threading.Event()
+
+    def write_slowly(save_directory):
+        is_writing.set()
+        time.sleep(0.2)
+        Path(save_directory, "weights").write_text("new")
+
+    model = torch.nn.Identity()
+    main.save_pretrained(model, lambda directory: Path(directory, "weights").write_text("old"), tmp_path)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(main.save_pretrained, model, write_slowly, tmp_path)
+        assert is_writing.wait(LONG_S)
+        other.save_pretrained(model, pytest.fail, tmp_path)
+        assert (tmp_path / "weights").read_text() == "new"

@@ -125,8 +125,8 @@ class WholeModelMixin(TrainingMixin):
             changes = job.state.compare_changes()
         if changes.is_as_cut is None or None in changes.parameters.values():
             raise UserError(
-                "the model's weights were changed on some ranks only, so the stages would run a mixture; change or "
-                "merge them on all ranks, or do that on a copy"
+                "the model's weights or adapters were changed on some ranks only, so the stages would run a mixture; "
+                "change or merge them on all ranks, or do that on a copy"
             )
         if None in changes.values.values():  # a GPU and a CPU may only have rounded differently
             job.peers.warn_once(

@@ -20,6 +20,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any
@@ -30,6 +31,7 @@ from huggingface_hub import CommitInfo
 from torch import nn
 from torch.utils.dlpack import from_dlpack
 from transformers.utils.hub import PushToHubMixin
+from typing_extensions import override
 
 from pipeline.api.export import export_model, saving_on_this_rank
 from pipeline.api.hf_trainer.whole.save_directory import has_file, has_weights_since, locked, newest_file, staging_for
@@ -46,6 +48,18 @@ SAVE_PATIENCE_S = 2.0  # for the main rank to begin the same save
 UPLOAD_PATIENCE_S = 30.0  # longer, since two uploads to one repository may conflict
 WRITE_TIMEOUT_S = 6 * 3600.0  # for it to finish either; an elastic job, which may have lost it, waits for --timeout
 _POLL_S = 0.02
+
+
+@dataclass(frozen=True)
+class _Key:
+    """The name that all ranks have for one save: what is saved where, and for which time."""
+
+    save: str
+    number: int
+
+    @override
+    def __str__(self) -> str:
+        return f"{self.save}/{self.number}"
 
 
 class Saving:
@@ -174,7 +188,7 @@ class Saving:
                 self._write_unless_main_does(key, directory, write, on_every_host=on_every_host)
         self.has_saved = True
 
-    def _write_as_main(self, key: str, directory: Path, write: Callable[[], None]) -> None:
+    def _write_as_main(self, key: _Key, directory: Path, write: Callable[[], None]) -> None:
         newest = None
         self._announce(f"{key}/begun", True)
         try:
@@ -185,22 +199,34 @@ class Saving:
             self._announce(f"{key}/done", newest)
 
     def _write_unless_main_does(
-        self, key: str, directory: Path, write: Callable[[], None], *, on_every_host: bool
+        self, key: _Key, directory: Path, write: Callable[[], None], *, on_every_host: bool
     ) -> None:
         if not self._read(f"{key}/begun", SAVE_PATIENCE_S):
             with locked(directory):
                 if not self._read(f"{key}/begun", 0.0):  # if the main rank comes now, its files replace these
                     write()
                     return
-        newest = self._read(f"{key}/done", self._write_timeout_s)
+        newest = self._wait_for_main(key)
         if newest is None or (on_every_host and not has_file(directory, *newest)):
             with locked(directory):
                 write()
 
-    def _next_key(self, description: str) -> str:
+    def _wait_for_main(self, key: _Key) -> Any:
+        """Return the `newest_file` of the main rank's save once it is done; None if it has failed.
+
+        A save that is done already may be an earlier one, which that rank made alone. It then begins another soon.
+        """
+        while self._read(f"{key}/done", 0.0):
+            following = replace(key, number=key.number + 1)
+            if not self._read(f"{following}/begun", SAVE_PATIENCE_S):
+                break
+            key = following
+        return self._read(f"{key}/done", self._write_timeout_s)
+
+    def _next_key(self, description: str) -> _Key:
         self._counts[description] += 1
         digest = hashlib.sha256(os.fsencode(description)).hexdigest()[:16]  # the options may include a token
-        return f"saving/{self._job_token}/{self._period}/{digest}/{self._counts[description]}"
+        return _Key(f"saving/{self._job_token}/{self._period}/{digest}", self._counts[description])
 
     def _shared_values(self) -> SharedValues | None:
         if isinstance(self._world.control, SharedValues):
@@ -254,7 +280,8 @@ def _separate_storages(model: nn.Module) -> Iterator[None]:
         for parameter in model.parameters():
             if type(parameter) is not nn.Parameter or parameter.is_meta or parameter.layout is not torch.strided:
                 continue
-            if parameter.requires_grad and parameter.untyped_storage().nbytes() > parameter.nbytes:
+            may_be_trained = parameter.dtype.itemsize > 1  # the script may have frozen it since
+            if may_be_trained and parameter.untyped_storage().nbytes() > parameter.nbytes:
                 undo.callback(setattr, parameter, "data", parameter.data)
                 parameter.data = from_dlpack(parameter.data.cpu())  # on a CPU, this is the same memory
         yield

@@ -14,7 +14,7 @@ from typing import Annotated, Any, NamedTuple
 import torch
 from torch import nn
 
-from pipeline.api.generation import MIN_PATIENCE_S, main_stage, patience_s
+from pipeline.api.generation import MIN_PATIENCE_S, adapter_switches, main_stage, patience_s
 from pipeline.api.hf_trainer.whole.call_vote import CallVote
 from pipeline.api.hf_trainer.whole.checksums import Checksums
 from pipeline.api.hf_trainer.whole.foreign_weights import ForeignWeights
@@ -41,7 +41,7 @@ class ScriptChanges(NamedTuple):
 
     Attributes:
         is_as_cut: whether the model has the parameters that the stages were built on, which a merged one has not.
-        parameters: for each pipeline, a digest of the names of the parameters that have new values.
+        parameters: for each pipeline, a digest of which parameters have new values, and which adapters are active.
         values: for each pipeline, a digest of all new values.
     """
 
@@ -183,10 +183,11 @@ class ModelState:
         is_as_cut = self.is_as_cut
         changes = self._changes() if is_as_cut else {}
         parameter_names = flattened(dict(self._model.named_parameters())).keys()
+        edited_names = sorted(changes.keys() & parameter_names)
         pipeline = self._world.pipeline
         local_changes = ScriptChanges(
             is_as_cut,
-            parameters={pipeline: _digest(sorted(changes.keys() & parameter_names))},
+            parameters={pipeline: _digest([edited_names, adapter_switches(self._model)])},
             values={pipeline: _digest(changes)},
         )
         return self._loop.worker.collectives.agree(local_changes, patient=True)
