@@ -97,7 +97,7 @@ class ComputingCalls(TorchDispatchMode):
     count = 0
 
     def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-        if not function.is_view and function is not torch.ops.aten.empty.memory_format:
+        if function.namespace == "aten" and not function.is_view and function is not torch.ops.aten.empty.memory_format:
             self.count += 1
         return function(*args, **(kwargs or {}))
 
