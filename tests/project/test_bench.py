@@ -43,7 +43,16 @@ def gpu() -> Any:
 @pytest.mark.integration
 @pytest.mark.parametrize(
     "name",
-    ["pipeline_throughput.py", "transport.py", "gpu.py", "servers.py", "trace_accuracy.py", "bubble.py", "finetune.py"],
+    [
+        "pipeline_throughput.py",
+        "transport.py",
+        "gpu.py",
+        "servers.py",
+        "trace_accuracy.py",
+        "bubble.py",
+        "finetune.py",
+        "sft.py",
+    ],
 )
 def test_benchmark_prints_its_usage(name: str) -> None:
     text = run(name, "--help")

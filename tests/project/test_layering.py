@@ -71,7 +71,7 @@ PURE = names(
     coordination.rpc.retry coordination.rpc.serializer coordination.rpc.session coordination.state.gather
     coordination.state.handlers coordination.state.job coordination.state.machine coordination.state.membership
     coordination.state.reply_cache coordination.state.work_queue core.actions core.clock_offset core.io.encoding
-    core.io.safe_parse core.lazy_import core.options.flags core.peers core.registry core.resume_rule
+    core.agreement core.io.safe_parse core.lazy_import core.options.flags core.peers core.registry core.resume_rule
     core.stateless_rng core.topologies.matchings core.topologies.matrices core.topologies.registry
     core.topologies.static core.topologies.time_varying loading.epochs loading.non_iid loading.sampler errors
     hetero.emulator.spec hetero.parse hetero.slowdowns zoo.bert models.boundary models.criterion
