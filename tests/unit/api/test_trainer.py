@@ -520,3 +520,22 @@ def test_what_a_relaunch_could_not_continue_is_refused_under_replan(monkeypatch)
     (trainer := make(heturun.Trainer, arguments={"max_steps": 1})).train()
     with pytest.raises(UserError, match="trains once"):
         trainer.train()
+
+
+def test_modes_and_operations_follow_a_callback_as_under_the_stock_class():
+    class Meddler(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, model, **_):
+            model.lm_head.eval()
+            model.register_parameter(f"added{state.global_step}", torch.nn.Parameter(torch.ones(9), False))
+
+    def run(kind):
+        model = llama()
+        model.lm_head.register_forward_hook(lambda head, _, logits: logits if head.training else -logits)
+        arguments = {"gradient_accumulation_steps": 2, "max_steps": 2}
+        trainer = make(kind, model=model, arguments=arguments, callbacks=[Meddler()])
+        return trainer.train().training_loss, trainer.state.total_flos
+
+    loss, operations = run(heturun.Trainer)
+    stock_loss, stock_operations = run(transformers.Trainer)
+    assert loss == pytest.approx(stock_loss, rel=1e-5)
+    assert operations == stock_operations > 0
