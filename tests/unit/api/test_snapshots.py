@@ -226,7 +226,7 @@ def test_a_trainer_s_scheduler_and_random_state_reach_another_host_without_a_pic
     actual = []
     hosts.launch(2, "a")
     with pytest.raises(Preempted):
-        train(actual, stop=1)
+        train(actual, stop=2)
     hosts.launch(3, "b")
     with without_unpickling():
         train(actual)
