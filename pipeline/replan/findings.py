@@ -113,6 +113,11 @@ def reuse_plan(trace: Callable[[], Plan], model: nn.Module, loss: Any, condition
     )
 
 
+def keeps_findings() -> bool:
+    """Return whether this process is a worker of a job that may be relaunched."""
+    return _launcher() is not None
+
+
 def _launcher() -> LauncherConnection | None:
     """Return the connection of a worker under --replan; a newcomer's probe has none."""
     if HOST_DIRECTORY not in os.environ:

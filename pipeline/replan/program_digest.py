@@ -36,6 +36,7 @@ MAX_COMPARED_ELEMENTS = 1 << 16  # a larger tensor counts as a weight
 _PLAIN = frozenset({bool, int, float, complex, str, bytes, type(None), torch.dtype, torch.device})
 _TABLES = frozenset({dict, OrderedDict, set, frozenset, list, tuple})
 _STATELESS = (logging.Logger, type(threading.Lock()), type(threading.RLock()), GetSetDescriptorType)
+_SALTED_HASH = "_original_object_hash"  # of transformers' GenerationConfig; it differs in every process
 # Code that uses one of these names may depend on more than the objects that it refers to.
 _READS_OUTSIDE = frozenset(
     {
@@ -147,6 +148,8 @@ def _parts_of(value: Any) -> Collection[Any]:
     if kind in (list, tuple):
         return list(value)
     if kind in (dict, OrderedDict):
+        if _SALTED_HASH in value:
+            value = {**value, _SALTED_HASH: None}
         return [*value.keys(), *value.values()]
     if kind in (set, frozenset):
         return sorted(value, key=repr)

@@ -12,7 +12,7 @@ from pipeline.errors import UserError, attempt
 from pipeline.models.layered import LayeredModel
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.plan_values import plan_to_values
-from pipeline.replan.findings import reuse
+from pipeline.replan.findings import keeps_findings, reuse
 from pipeline.replicas.collectives import Collectives
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.train.plan import RunPlan, Task
@@ -79,9 +79,11 @@ def _check_cuts(model: CutModel, first_blocks: list[int]) -> str:
     """Run `CutModel.check`, unless these very stages have passed it in an earlier attempt."""
     recipe = model.recipe
     check = partial(model.check, first_blocks)
+    if not keeps_findings():
+        return check()
     try:
         trace = json.dumps(plan_to_values(recipe.plan))
-    except ValueError:
+    except ValueError:  # it could not be compared with another attempt's
         return check()
     return reuse(
         "the check of these stages",
