@@ -16,6 +16,8 @@ from torch import Tensor, nn
 
 from pipeline.checkpointing.base_weights import BaseReader, by_reference
 from pipeline.core.attempt import current_attempt
+from pipeline.core.trainer_program import is_trainer_program
+from pipeline.models.mapped.store import host_store
 from pipeline.models.origins import BASE, Origin
 from pipeline.models.quantised import entry_name, put_scales
 from pipeline.models.replay.released import give_value, parameter_like
@@ -68,7 +70,10 @@ def collect_weights(trainer: Worker, own: Weights, *, on_disk: bool = False, mod
     allocate = _empty_on_disk if on_disk else empty_on_host
 
     def gather_on(receiver: int) -> Weights:
-        return dict(gather_weights(own, world, wants=lambda _: world.stage == receiver, allocate=allocate))
+        arrivals = gather_weights(own, world, wants=lambda _: world.stage == receiver, allocate=allocate)
+        if is_trainer_program():  # in which no rank holds a whole model
+            return {name: host_store().map_or_keep(tensor) for name, tensor in arrivals}
+        return dict(arrivals)
 
     received = run_on_main_pipeline(trainer.collectives, gather_on)
     if received is None:

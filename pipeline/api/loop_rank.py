@@ -18,10 +18,11 @@ from pipeline.api.cut import cut_for_run
 from pipeline.api.final_weights import Weights, collect_weights, stage_weights
 from pipeline.api.generation import Call, Generation
 from pipeline.api.initial_weights import share_initial_weights
-from pipeline.api.model_files import ModelFiles
+from pipeline.api.model_files import ModelFiles, without_base_matrices
 from pipeline.api.own_module import redirect_dispatch_hooks
 from pipeline.api.result import Result
 from pipeline.cluster.world import World
+from pipeline.core.trainer_program import is_trainer_program
 from pipeline.datasets.user_batches import UserData
 from pipeline.errors import PeerLost, UserError, attempt
 from pipeline.models.modes import all_modules
@@ -212,6 +213,8 @@ class LoopRank:
         weights = stage_weights(trainer.stage, copy=self._world.size == 1)
         whole: Weights | None = weights
         if self._world.size != 1:
+            if is_trainer_program() and not self._on_meta and path.suffix != ".safetensors":
+                weights = without_base_matrices(self._model, weights)
             whole = collect_weights(trainer, weights, on_disk=self._on_meta, model=self._model)
         result = Result(settings=trainer.plan.decisions.reported, _weights=whole, _model=self._model)
         trainer.session.raise_on_all(

@@ -10,6 +10,7 @@ import json
 import tempfile
 import warnings
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,9 +23,10 @@ from pipeline.api.export import WEIGHTS_FILE, one_line, save_processing_class, t
 from pipeline.checkpointing.pretrained import open_source
 from pipeline.checkpointing.weight_matching import ModelState, match
 from pipeline.core.log import get_logger
-from pipeline.errors import UserError
+from pipeline.errors import UserError, attempt
 from pipeline.models.mapped.weights import map_again
 from pipeline.models.module_copies import with_tensors
+from pipeline.models.quantised import scale_names
 from pipeline.models.replay.units import named_state
 
 logger = get_logger(__name__)
@@ -155,6 +157,29 @@ def layout_of(model: Any) -> Layout:
     if hasattr(model, "save_config"):  # of diffusers
         return {"diffusion_pytorch_model.safetensors": saved_names}
     return {WEIGHTS_FILE: saved_names}
+
+
+def without_base_matrices(model: Any, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return a stage's weights without the frozen matrices, and their scales, that peft's `save_pretrained` ignores."""
+    if not (_is_peft(model) and type(model).__module__.startswith("peft.")):  # a subclass may save more
+        return dict(weights)
+    layout = attempt(lambda: layout_of(model))
+    if isinstance(layout, UserError):
+        return dict(weights)
+    state = dict(named_state(model))
+    saved_ids = {id(state[name]) for names in layout.values() for name in names.values()}
+
+    # Whether peft saves the embeddings may depend on an answer of the hub, which need not be the same on all ranks.
+    for method in ("get_input_embeddings", "get_output_embeddings"):
+        with suppress(AttributeError, NotImplementedError):  # the model has none
+            saved_ids.update(map(id, getattr(model, method)().parameters()))
+
+    ignored = set()
+    for name, weight in model.named_parameters(remove_duplicate=False):
+        if weight.dim() > 1 and not weight.requires_grad and id(weight) not in saved_ids:
+            ignored.add(name)
+            ignored.update(scale_names(name, weights).values())
+    return {name: weight for name, weight in weights.items() if name not in ignored}
 
 
 def load_exported(model: nn.Module, path: Path) -> None:

@@ -60,8 +60,10 @@ from pipeline.core.io.atomic_write import (
     write_bytes,
 )
 from pipeline.errors import CoordinatorLost, Fenced, PeerLost, TooFewReplicas, UntrustedMessage, UserError
+from pipeline.models.mapped.memory import is_mapped, trim_heap
 from pipeline.models.origins import BASE, Origin
 from pipeline.models.quantised import entry_name
+from pipeline.models.tensor_access import as_bytes
 
 METADATA_FILE = ".metadata"
 _FORWARDED_ERRORS: Mapping[str, type[Exception]] = {
@@ -245,10 +247,18 @@ def _load(
     if unverified:
         _check_files(checkpoint, unverified)
         verified |= unverified
-    if any(map(is_tensor_file, needed_files)):
-        _read_snapshot_files(checkpoint, stored, wanted)
-    else:
-        read_files(checkpoint, stored, wanted)
+    read = _read_snapshot_files if any(map(is_tensor_file, needed_files)) else read_files
+    mapped = {name: tensor.detach() for name, tensor in wanted.items() if is_mapped(tensor.data)}
+    read(checkpoint, stored, {name: tensor for name, tensor in wanted.items() if name not in mapped})
+
+    # Writing to a mapped weight would make it private, and a frozen one usually has the stored value already.
+    for name, tensor in mapped.items():
+        value = torch.empty_like(tensor)
+        read(checkpoint, stored, {name: value})
+        if not torch.equal(as_bytes(value), as_bytes(tensor)):
+            tensor.copy_(value)
+        del value
+        trim_heap()
 
 
 def _read_snapshot_files(snapshot: Path, stored: Metadata, wanted: Mapping[str, Tensor]) -> None:

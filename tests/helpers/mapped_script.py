@@ -13,6 +13,7 @@ from functools import partial
 import peft
 import torch
 import transformers
+from safetensors.torch import load_file
 
 from pipeline.errors import UserError
 from pipeline.models.mapped.memory import private_bytes
@@ -44,7 +45,7 @@ def private_weights(model):
     return [name for name, weight in large.items() if weight.is_cpu and private_bytes(weight) > weight.nbytes / 2]
 
 
-def arguments(kind=transformers.TrainingArguments, **more):
+def arguments(kind=transformers.TrainingArguments, directory="out", **more):
     options = {
         "max_steps": 2,
         "per_device_train_batch_size": 2,
@@ -52,7 +53,7 @@ def arguments(kind=transformers.TrainingArguments, **more):
         "save_strategy": "no",
         "optim": "sgd",
     }
-    return kind("out", learning_rate=0.05, use_cpu=True, disable_tqdm=True, **(options | more))
+    return kind(directory, learning_rate=0.05, use_cpu=True, disable_tqdm=True, **(options | more))
 
 
 class Watch(transformers.TrainerCallback):
@@ -117,6 +118,17 @@ def resumed():
     return train(transformers.Trainer(load(), arguments(), train_dataset=ROWS), resume_from_checkpoint=True)
 
 
+def resumed_adapter():
+    """The checkpoint's adapter is complete, and its frozen weights do not replace the mapped ones."""
+    args = arguments(directory="adapter", max_steps=1, save_strategy="steps")
+    train(transformers.Trainer(with_lora(load(**NF4)), args, train_dataset=ROWS))
+    adapter = load_file("adapter/checkpoint-1/adapter_model.safetensors")
+    saved = torch.cat([adapter[name].flatten() for name in sorted(adapter)])
+    trainer = transformers.Trainer(with_lora(load(**NF4)), arguments(directory="adapter"), train_dataset=ROWS)
+    logged = train(trainer, resume_from_checkpoint=True)["values"]
+    return {"values": [saved, logged], "private": private_weights(trainer.model)}
+
+
 def write_stock_checkpoint():
     """Save a checkpoint of the stock class, with the weights in shards."""
     trainer = transformers.Trainer(load(), arguments(save_strategy="steps", save_steps=1, **ADAM), train_dataset=ROWS)
@@ -152,6 +164,7 @@ SCENARIOS = {
     "edited": edited,
     "nf4": partial(kbit, **NF4),
     "int8": partial(kbit, load_in_8bit=True, llm_int8_threshold=0.0),
+    "resumed_adapter": resumed_adapter,
     "resumed": resumed,
     "resumed_from_stock": resumed_from_stock,
     "dora_on_nf4": partial(dora, **NF4),

@@ -14,6 +14,10 @@ from importlib import import_module
 from types import ModuleType
 
 from pipeline.core.import_hooks import when_imported
+from pipeline.core.log import get_logger
+from pipeline.errors import UserError
+
+logger = get_logger(__name__)
 
 _HOOKS = (  # a library's module, and the file and function here that adapt it
     ("transformers.modeling_utils", "conversions", "adapt_loading"),
@@ -34,4 +38,7 @@ def install_hooks() -> None:
 
 def _adapt(file: str, function: str, library: ModuleType) -> None:
     adapt = getattr(import_module(f"{__name__}.{file}"), function)
-    adapt(library)
+    try:
+        adapt(library)
+    except UserError as error:  # these hooks only save memory
+        logger.warning(f"warning: each rank may hold a whole model: {error}")

@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import os
 import weakref
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -160,8 +161,11 @@ def _host_bytes(model: nn.Module) -> int:
 
 
 def _gpu_for(named: torch.device) -> torch.device:
-    """Return the GPU that a script means. One that was written for a single GPU calls this rank's "cuda:0"."""
-    return torch.device("cuda", named.index or torch.cuda.current_device())
+    """Return the GPU that a script means. It names this rank's by 0 if it is written for one GPU, else by a rank."""
+    own_names = ("0", os.environ.get("RANK"), os.environ.get("LOCAL_RANK"))
+    if named.index is None or str(named.index) in own_names:
+        return torch.device("cuda", torch.cuda.current_device())
+    return named
 
 
 def _say_deferred(model: nn.Module, device: torch.device) -> None:

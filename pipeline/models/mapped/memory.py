@@ -62,6 +62,12 @@ def _libc() -> ctypes.CDLL:
     return libc
 
 
+def trim_heap() -> None:
+    """Return freed memory to the kernel. glibc cannot reuse the gap of a freed tensor for another of the same size."""
+    if hasattr(_libc(), "malloc_trim"):
+        _libc().malloc_trim(0)
+
+
 def _last_error() -> OSError:
     number = ctypes.get_errno()
     return OSError(number, os.strerror(number))

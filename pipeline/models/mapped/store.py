@@ -29,7 +29,7 @@ from torch import Tensor
 from pipeline.core.io.formatting import human_bytes
 from pipeline.core.log import get_logger
 from pipeline.core.startup import report_progress
-from pipeline.models.mapped.memory import is_plain_on_host, map_file, private_bytes
+from pipeline.models.mapped.memory import is_plain_on_host, map_file, private_bytes, trim_heap
 
 logger = get_logger(__name__)
 
@@ -97,6 +97,7 @@ class Store:
         except BaseException:
             _delete_if_unused(path)
             raise
+        trim_heap()  # of the weight that was mapped before this one
         report_progress()
         return mapping[_HEADER_BYTES:]
 
