@@ -48,7 +48,6 @@ Step = Callable[..., Prediction]  # a `prediction_step`
 Preprocess = Callable[[Any, Any], Any]
 
 _TESTED_MEANS = (Mean.LABELS, Mean.SAMPLES, Mean.CLASS_WEIGHTS, Mean.COUNTED)
-_CHECKED_ELEMENTS = 1 << 16
 
 
 class EvaluationSteps:
@@ -349,7 +348,7 @@ class EvaluationSteps:
         job = self._job
         plan = job.loop.started.cut.recipe.plan
         is_training = any(module.training for module in all_modules(job.model))
-        batch_checksum = checksum(tensors_in(sorted(batch.items())), limit=_CHECKED_ELEMENTS)
+        batch_checksum = checksum(tensors_in(sorted(batch.items())))
         if not job.passes.are_alike([batch_checksum, is_training]):
             raise NotInStages("the stages have different inputs")
         if is_training:
