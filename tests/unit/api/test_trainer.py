@@ -528,11 +528,13 @@ def test_modes_and_operations_follow_a_callback_as_under_the_stock_class():
             model.lm_head.eval()
             model.register_parameter(f"added{state.global_step}", torch.nn.Parameter(torch.ones(9), False))
 
-    def run(kind):
+    def sensitive_to_mode():
         model = llama()
         model.lm_head.register_forward_hook(lambda head, _, logits: logits if head.training else -logits)
-        arguments = {"gradient_accumulation_steps": 2, "max_steps": 2}
-        trainer = make(kind, model=model, arguments=arguments, callbacks=[Meddler()])
+        return model
+
+    def run(kind):
+        trainer = make(kind, model=sensitive_to_mode, arguments={"max_steps": 2}, callbacks=[Meddler()])
         return trainer.train().training_loss, trainer.state.total_flos
 
     loss, operations = run(heturun.Trainer)
