@@ -127,7 +127,8 @@ class Generation:
     def meet(self, args: Sequence[Any], kwargs: Mapping[str, Any], join_export: Callable[[], object]) -> None:
         """Wait until all stages are about to call the model with these arguments; raises as a call does."""
         if self._link is not None:
-            self._meet(self._link, fingerprint(model, args, kwargs), join_export)
+            assert isinstance(self._model, nn.Module)
+            self._meet(self._link, fingerprint(self._model, args, kwargs), join_export)
 
     def _meet(self, link: StageLink, arguments: int, join_export: Callable[[], object]) -> None:
         """Wait until all stages have called `generate` with the same arguments, and join their exports meanwhile."""
