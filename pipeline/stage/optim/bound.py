@@ -109,6 +109,10 @@ class BoundOptimizer:
         pairs = [(self._parameters[slot], leaves[slot]) for slot in copies]
         for group, lists in zip(groups, own, strict=True):
             slots = [self._slot_of.get(id(parameter)) for parameter in lists["params"]]
+            if _has_own_member_lists(group):  # positions matter, so the others stay; they have no gradients
+                members = zip(lists["params"], slots, strict=True)
+                group["params"] = [parameter if slot is None else leaves[slot] for parameter, slot in members]
+                continue
             group["params"] = [leaves[slot] for slot in slots if slot is not None]
             if "param_names" in lists:
                 named = zip(lists["param_names"], slots, strict=True)
@@ -134,6 +138,12 @@ class OptimizerBinder(Protocol):
 def set_rate(group: dict[str, Any], rate: float) -> None:
     """Set a group's learning rate; a tensor stays one, as torchao's optimisers need."""
     group["lr"] = torch.full_like(group["lr"], rate) if isinstance(group.get("lr"), Tensor) else rate
+
+
+def _has_own_member_lists(group: dict[str, Any]) -> bool:
+    """Whether a group has a list of its own with an entry for each parameter, such as the names of peft's LoRA-FA."""
+    options = (value for key, value in group.items() if key not in (*MEMBER_LISTS, "betas"))
+    return any(isinstance(value, list) and len(value) == len(group["params"]) for value in options)
 
 
 def _placed(key: str, value: Any, leaf: Tensor, group: dict[str, Any]) -> Any:

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from pipeline.core.log import get_logger
 from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel
@@ -35,6 +36,8 @@ from pipeline.sync import make_synchroniser
 from pipeline.sync.factory import momentum_before_compression
 from pipeline.sync.registry import APPLYING_MOMENTUM
 from pipeline.train.lr.schedules import make_optimizer_factory
+
+logger = get_logger(__name__)
 
 VALUES = "values-json"
 WRAPPERS = "tensor subclasses"  # among those values: key -> the description of a quantised tensor
@@ -123,6 +126,7 @@ class UserOptimizerState:
         self._bound = bound
         self._weights = weights
         self._optimizer = bound.optimizer
+        self._has_warned = False
         self._is_plugin = bound.lr_factors is not None
         # A plugin's options come from the command line; only what its steps add to a group is state.
         self._configured: set[str] = set()
@@ -164,7 +168,22 @@ class UserOptimizerState:
     def values(self) -> dict[str, Any]:
         kind = None if self._is_plugin else describe(self._optimizer, self._bound.scheduler)
         common = {key: value for key, value in self._optimizer.state.items() if not isinstance(key, Tensor)}
+        self._warn_of_state_by_name(common)
         return {"kind": kind, "groups": encode(self._options()), "common": encode(common)}
+
+    def _warn_of_state_by_name(self, common: Mapping[Any, Any]) -> None:
+        """Warn once if state that belongs to no parameter seems to be each stage's own; one stage's is stored."""
+        if self._has_warned or not any(isinstance(value, Mapping) and value for value in common.values()):
+            return
+        trained = sum(
+            parameter.requires_grad for group in self._optimizer.param_groups for parameter in group["params"]
+        )
+        if len(self._bound.groups()) < trained:
+            self._has_warned = True
+            logger.warning(
+                f"warning: {type(self._optimizer).__name__} keeps state by name instead of by parameter, so a "
+                "checkpoint has only one stage's, and a resume starts the others' anew; use one stage to resume exactly"
+            )
 
     def _options(self) -> list[dict[str, Any]]:
         skipped = {*MEMBER_LISTS, *self._configured}

@@ -70,6 +70,22 @@ class HandWritten(optim.Optimizer):
                 p.data, self.state[p] = p.data - group["lr"] * (direction + group["weight_decay"] * p.data), new
 
 
+class ByPosition(optim.Optimizer):
+    """Keeps a list beside its parameters, as peft's LoRA-FA does."""
+
+    def __init__(self, model):
+        parameters = list(model.parameters())
+        super().__init__([{"params": parameters, "factors": list(range(1, len(parameters) + 1))}], {"lr": 0.02})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for p, factor in zip(group["params"], group["factors"], strict=False):
+                if p.grad is not None:
+                    self.state[p]["sum"] = self.state[p].get("sum", 0) + p.grad
+                    p -= group["lr"] * factor * self.state[p]["sum"]
+
+
 class GlobalNorm(optim.SGD):
     def step(self, closure=None):
         nn.utils.clip_grad_norm_([p for group in self.param_groups for p in group["params"]], 1.0)
@@ -102,7 +118,12 @@ def hand_written(model):
     return optimizer, schedulers.CosineAnnealingLR(optimizer, UPDATES)
 
 
-RECIPES = [one_cycle, sequential, plateau, hand_written]
+def by_position(model):
+    optimizer = ByPosition(model)
+    return optimizer, schedulers.CosineAnnealingLR(optimizer, UPDATES)
+
+
+RECIPES = [one_cycle, sequential, plateau, hand_written, by_position]
 
 
 def plain_loop(model, optimizer, scheduler, updates=UPDATES):
