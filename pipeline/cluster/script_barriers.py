@@ -20,13 +20,13 @@ from pipeline.cluster.rank_info import RankInfo, identify
 from pipeline.core import patches
 from pipeline.core.extra_arguments import STARTED_FOR, started_for
 from pipeline.core.log import get_logger
+from pipeline.core.trainer_program import is_trainer_program
 from pipeline.errors import PeerLost, UserError
 
 logger = get_logger(__name__)
 
-# After these waits, a rank goes on alone. An elastic job may have lost the one that it waits for.
-WAIT_S = 1800.0
-ELASTIC_WAIT_S = 60.0
+WAIT_S = 1800.0  # as under DDP
+ELASTIC_WAIT_S = 60.0  # an elastic job may have lost the rank that is waited for
 _POLL_S = 0.05
 
 _calls = count()  # all ranks make the same calls in the same order
@@ -164,10 +164,14 @@ def _wait_for(keys: Sequence[str], who: str) -> None:
         return
     is_static = started_for(os.environ).get("sync", "allreduce") == "allreduce"
     wait_s = WAIT_S if is_static else ELASTIC_WAIT_S
+    wait_s = max(wait_s, float(os.environ.get("HETURUN_TIMEOUT") or 0))
     deadline = time.monotonic() + wait_s
     with suppress(RuntimeError):  # as in `_mark`
         while not all(values.peek(keys)):
             if time.monotonic() > deadline:
-                logger.warning(f"warning: waited {wait_s:g} s for {who} at a barrier of the script; going on")
+                waited = f"waited {wait_s:g} s for {who} at a barrier of the script"
+                if is_static and is_trainer_program():  # going on could read what another rank is still writing
+                    raise UserError(f"{waited}; call it on all ranks, or allow more time with heturun --timeout S")
+                logger.warning(f"warning: {waited}; going on")
                 return
             time.sleep(_POLL_S)

@@ -19,6 +19,7 @@ TRAINER_ENTRY = "heturun.trainer"
 PRELOAD_ENTRY = "heturun.preload"
 EXECUTABLE = "--executable"  # the program is looked up on each host's PATH, and names its own interpreter
 
+_MODULE_OPTION = re.compile(r"-([bBdEIOPqsSuv]*)m(.*)")  # as in -m, -um and -mNAME
 _OPTIONS_WITH_VALUE = ("-W", "-X", "--check-hash-based-pycs")
 _LAUNCHER_PROGRAMS = ("torchrun", "accelerate-launch", "deepspeed", "mpirun", "mpiexec", "srun", "horovodrun")
 _LAUNCHER_MODULES = (
@@ -43,11 +44,13 @@ def program_start(command: Sequence[str]) -> int | None:
         if not is_python(word):
             continue
         start = position + 1
-        while start < len(command) and command[start].startswith("-") and command[start] not in ("-m", "-c"):
+        while start < len(command) and command[start].startswith("-") and command[start] != "-c":
+            if _MODULE_OPTION.fullmatch(command[start]):
+                return start
             start += 2 if command[start] in _OPTIONS_WITH_VALUE else 1
         if position == 0:
             return start
-        if start < len(command) and (command[start] == "-m" or command[start].endswith(".py")):
+        if start < len(command) and command[start].endswith(".py"):
             return start  # behind a wrapper such as env, and not just the value of some option
     return None
 
@@ -66,6 +69,7 @@ def with_trainer_entry(command: Sequence[str], *, python: str) -> list[str]:
     Raises:
         UserError: the command is a launcher, or gives Python neither a script nor a module.
     """
+    command = _with_plain_module_option(command)
     launcher = launcher_in(command)
     if launcher is not None:
         raise own_launcher(launcher)
@@ -82,8 +86,24 @@ def with_trainer_entry(command: Sequence[str], *, python: str) -> list[str]:
     return [*command[:start], "-m", TRAINER_ENTRY, *program]
 
 
+def _with_plain_module_option(command: Sequence[str]) -> Sequence[str]:
+    """Make Python's -m a word of its own."""
+    start = program_start(command)
+    if start is None or start >= len(command):
+        return command
+    option = _MODULE_OPTION.fullmatch(command[start])
+    if option is None:
+        return command
+    switches, module = option.groups()
+    words = [*(f"-{switch}" for switch in switches), "-m"]
+    if module:
+        words.append(module)
+    return [*command[:start], *words, *command[start + 1 :]]
+
+
 def with_preload_entry(command: Sequence[str]) -> list[str]:
     """Return a command whose Python imports heturun before the program's first line, if it names an interpreter."""
+    command = _with_plain_module_option(command)
     start = program_start(command)
     if start is None or "-c" in command[start : start + 1] or module_of(command) == PRELOAD_ENTRY:
         return list(command)

@@ -25,7 +25,7 @@ from tests.helpers import trainer_scripts
 from tests.helpers.heturun_jobs import heturun
 
 pytest.importorskip("accelerate")
-pytest.importorskip("transformers", minversion="5.27")
+pytest.importorskip("transformers", minversion="5.15")
 pytest.importorskip("trl")
 pytestmark = pytest.mark.forkable(transformers=True)
 

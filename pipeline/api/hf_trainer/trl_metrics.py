@@ -111,7 +111,7 @@ class TrlMetrics:
     def of_batch(self, terms: MetricTerms, batch: int) -> Numbers:
         """Return a batch's metrics, given the terms of its micro-batches in all pipelines."""
         metrics = terms.minima[batch] | terms.maxima[batch]
-        metrics[TOKENS] = int(terms.sums[batch][TOKENS])
+        metrics[TOKENS] = round(terms.sums[batch][TOKENS])
         for name, weight in terms.weights[batch].items():
             metrics[name] = terms.sums[batch][name] / (weight or 1)
         return {name: metrics.get(name, 0.0) for name in self.names}  # TRL, too, logs 0 for a mean over nothing

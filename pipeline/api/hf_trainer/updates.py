@@ -153,7 +153,7 @@ class Updates:
         weight = 0.0
         if self._world.stage == 0:
             weight = sum(float(part.microbatch["weight"]) for part in update.parts)
-        terms = self._metric_terms(update)
+        terms = self._metric_terms(step, update)
         return StepReport(
             checksum=checksum(tensors_in(sorted(step.batches[0].inputs.items())), limit=_CHECKED_ELEMENTS),
             left_out=frozenset(self._loss.left_out),
@@ -166,7 +166,7 @@ class Updates:
             metric_maxima=terms.maxima,
         )
 
-    def _metric_terms(self, update: LocalUpdate) -> MetricTerms:
+    def _metric_terms(self, step: Step, update: LocalUpdate) -> MetricTerms:
         """Return this pipeline's part of TRL's metrics on its first stage, and no terms on the others."""
         terms = MetricTerms()
         trl_metrics = self._loss.trl_metrics
@@ -177,7 +177,12 @@ class Updates:
             return terms
         for part in update.parts:
             if part.batch is not None:
-                sizes = sizes_of(part.microbatch["inputs"], part.samples, self._labels)
+                sizes: dict[str, float] = dict(sizes_of(part.microbatch["inputs"], part.samples, self._labels))
+                batch = step.batches[part.batch]
+                positions = batch.inputs.get("position_ids")
+                if positions is not None and "attention_mask" not in batch.inputs and not self.data_differ:
+                    # TRL then counts the batch's padding too, of which a part that was collated anew has less.
+                    sizes["tokens"] = positions.numel() * part.samples / batch.size
                 values = by_number.get(int(part.microbatch["number"]), {})
                 trl_metrics.add(terms, part.batch, sizes, values)
         return terms

@@ -22,7 +22,7 @@ from tests.helpers.log_capture import logged_lines
 from tests.helpers.trainer_scripts import GradientSums, bert, llama, sequences, text, tokenizer
 
 pytest.importorskip("accelerate")
-pytest.importorskip("transformers", minversion="5.27")
+pytest.importorskip("transformers", minversion="5.15")
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ from torch.testing import assert_close
 import heturun
 
 pytest.importorskip("accelerate")
-pytest.importorskip("transformers", minversion="5.27")
+pytest.importorskip("transformers", minversion="5.15")
 
 SIZES = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 32}
 

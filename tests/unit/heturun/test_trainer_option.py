@@ -32,6 +32,7 @@ def plan_of(line):
         ("python3 sft.py --wait 3", f"python3 {ENTRY} sft.py --wait 3"),
         ("-- python3 -W ignore -u sft.py", f"python3 -W ignore -u {ENTRY} sft.py"),
         ("python3 -m only.on_the_hosts", f"python3 {ENTRY} -m only.on_the_hosts"),
+        ("python3 -um sft", f"python3 -u {ENTRY} -m sft"),
         ("env A=1 python3.11 sft.py", f"env A=1 python3.11 {ENTRY} sft.py"),
         ("trl sft --name python", f"{sys.executable} {ENTRY} --executable trl sft --name python"),
         (f"python3 {ENTRY} sft.py", f"python3 {ENTRY} sft.py"),
