@@ -109,6 +109,11 @@ def state(model):
     return {name: tensor.to("cpu", copy=True) for name, tensor in model.state_dict().items()}
 
 
+def copied(model):
+    buffers = {id(buffer): buffer.clone() for buffer in model.buffers()}  # the simulated GPU cannot deep-copy them
+    return copy.deepcopy(model, buffers)
+
+
 def reloaded(directory, **options):
     return state(AutoModelForCausalLM.from_pretrained(directory, **options))
 
@@ -182,7 +187,7 @@ def lora(script):
         with model.disable_adapter():
             results["main: without the adapter"] = generated(model)
     results["with the adapter"] = generated(model)
-    results["a copy"] = generated(copy.deepcopy(model))
+    results["a copy"] = generated(copied(model))
 
     merged = model.merge_and_unload()
     results["merged: generate"] = generated(merged)
@@ -230,7 +235,7 @@ def full(script):
     results["a second trainer"] = state(model)
 
     if script.rank == 0:
-        results["some: before the edit"] = logits(copy.deepcopy(model))
+        results["some: before the edit"] = logits(copied(model))
         halve_mlps(model)
     name = "some: after the edit" if script.rank == 0 else "some: before the edit"
     script.call(name, logits, model)
@@ -301,7 +306,7 @@ def _quantised(script, kind, *, on_meta):
         script.train(script.trainer(model, max_steps=1))
         script.results["state"] = state(model)
         script.call("generate", generated, model)
-        script.results["a copy"] = generated(copy.deepcopy(model))
+        script.results["a copy"] = generated(copied(model))
         script.trainer(model, max_steps=1).train()
     script.results["a second trainer"] = state(model)
 
@@ -373,7 +378,7 @@ def upload(script):
     trainer = script.trainer(model, hub_model_id="me/trainer")
     trainer.train()
     script.results["adapter"] = copy.deepcopy(peft.get_peft_model_state_dict(model))
-    script.results["merged"] = state(copy.deepcopy(model).merge_and_unload())
+    script.results["merged"] = state(copied(model).merge_and_unload())
     if script.is_stock:
         return
     assert huggingface_hub.constants.ENDPOINT.startswith("http://127.0.0.1:")

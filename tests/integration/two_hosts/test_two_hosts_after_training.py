@@ -9,6 +9,7 @@ from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, ROOT, clean_environment
 from tests.helpers.netns import two_hosts
 from tests.integration.test_after_training import after_training, assert_as_stock, read_ranks, stock_results
+from tests.integration.two_hosts.test_two_hosts import LAYOUT
 
 SCENARIOS = ("lora", "full", "sft_then_dpo")
 
@@ -18,6 +19,7 @@ SCENARIOS = ("lora", "full", "sft_then_dpo")
 def test_both_hosts_get_the_whole_model_and_load_what_they_save(tmp_path):
     """The chief holds the second stage, so the main rank is not the one on which transformers saves."""
     (tmp_path / "two.yml").write_text("nodes: [{host: w0, workers: 1}, {host: w1, workers: 1, chief: true}]")
+    (tmp_path / "layouts.py").write_text(LAYOUT)
     with two_hosts(private=True) as net:
         variables = [f"PYTHONPATH={ROOT}", f"HETURUN_MAPPED_DIR={net.local / 'mapped'}"]
         script = ["env", *variables, sys.executable, after_training.__file__, str(net.local), *SCENARIOS]
@@ -25,7 +27,10 @@ def test_both_hosts_get_the_whole_model_and_load_what_they_save(tmp_path):
             "w1",
             [*HETURUN, "-i", str(net.key), "-c", "two.yml", *script],
             cwd=tmp_path,
-            env=clean_environment(HETURUN_ARGS="--placement 2x1 --partition 2,3 --batch-size 8", OMP_NUM_THREADS="1"),
+            env=clean_environment(
+                HETURUN_ARGS=f"--placement {tmp_path}/layouts.py:pair --partition 2,3 --batch-size 8",
+                OMP_NUM_THREADS="1",
+            ),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
