@@ -586,7 +586,9 @@ class Members:
         if mismatch is not None:
             return mismatch
         member = Member.of(hello, channel)
-        self.network.greet(member)
+        problem = self.network.greet(member)
+        if problem is not None:
+            return problem
         with self._changed:
             self._connected.add(member)
             self._changed.notify_all()
@@ -616,8 +618,6 @@ class Members:
         self._until(lambda: self._job is not None, None)
         assert self._job is not None
         if member.returns_to(self._job):
-            if member.stored is not None and member.stored.is_relayed:  # no host has had to reach it so far
-                return self.network.why_unreachable(member) or self._add(member, hostname)
             return self._add(member, hostname)
         other_job = admission.why_other_job(member, self._job, self._digest)
         if other_job:

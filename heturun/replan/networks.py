@@ -38,10 +38,14 @@ class Network(ABC):
         self._candidates: list[Member] = []  # they have proved the key, and the members are trying to reach them
         self._roster_number = 0
 
-    def greet(self, host: Member) -> None:
-        """Tell a host that has just dialled how to listen, and note its port."""
+    def greet(self, host: Member) -> str | None:
+        """Tell a host that has just dialled how to listen, and note its port; return why it will not."""
         message = {"type": "listen", "relay": self.is_relayed, "launcher_ip": self.control_ip(host)}
-        host.port = number(requests.request(host.channel, message)["port"], 65535)
+        reply = requests.request(host.channel, message)
+        if "problem" in reply:
+            return f"{reply['problem']!s:.200}"
+        host.port = number(reply["port"], 65535)
+        return None
 
     def add(self, member: Member) -> None:
         with self._lock:

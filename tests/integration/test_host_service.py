@@ -289,7 +289,7 @@ def test_a_host_dials_members_but_no_address_that_a_request_names(site: Site, re
 
 
 @thorough
-def test_a_relayed_host_waits_for_a_new_launcher_which_may_do_without_the_relay(site: Site) -> None:
+def test_a_relayed_host_waits_for_a_new_launcher_but_opens_no_port_for_one(site: Site) -> None:
     with site.members(relay=True) as first:
         assert f"public address and the port that is mapped to {site.port}" in site.notes[-1]
         assert "--relay" in first.how_to_continue()[0]
@@ -301,10 +301,12 @@ def test_a_relayed_host_waits_for_a_new_launcher_which_may_do_without_the_relay(
             request = {"type": OPEN, "token": "", "member": first.alive()[1].id, "service": 0, "attempt": first.attempt}
             assert requests.request(unadmitted, request)["refused"]
         first.superseded = True  # so it ends no service, like a launcher that is killed
-    for relay in (True, False):
-        with site.members(relay=relay) as later:
-            assert [member.name for member in later.alive()] == ["localhost", socket.gethostname()]
-            number = site.attempt(later)
-            assert site.started("elsewhere")["HETURUN_ATTEMPT"] == str(number)
-            assert ("HETURUN_RELAY_GATEWAY" in site.started("elsewhere")) == relay
-            later.paused = True
+    with site.members(relay=True) as second:
+        assert [bool(member.starter) for member in second.alive()] == [True, False]
+        number = site.attempt(second)
+        assert site.started("elsewhere")["HETURUN_ATTEMPT"] == str(number)
+        second.paused = True
+    with site.members():
+        status, line = ending(guest)
+        assert status == 2
+        assert "give the launcher --relay" in line

@@ -24,6 +24,7 @@ from pipeline.cluster.pending_connections import PendingConnections
 from pipeline.cluster.snapshots.store import Peers
 
 NETWORK_MESSAGES = ("listen", "roster", "token")
+KEEPS_RELAY = "it has joined through a relay, and opens no port; give the launcher --relay, and run heturun join again"
 
 
 class HostNetwork:
@@ -53,7 +54,9 @@ class HostNetwork:
 
     def obey(self, message: wire.ControlMessage, launcher: wire.Channel) -> None:
         """Act on one of `NETWORK_MESSAGES`, from this host's own connection to the launcher."""
-        if message["type"] == "listen":
+        if message["type"] == "listen" and self.is_relayed and message["relay"] is not True:
+            launcher.send({"problem": KEEPS_RELAY})  # its owner counts on having no open port
+        elif message["type"] == "listen":
             self.launcher_ip = ip_address(message["launcher_ip"])
             launcher.send({"port": self._listen(relay=message["relay"] is True)})
         elif message["type"] == "roster":
@@ -76,7 +79,6 @@ class HostNetwork:
         self._pending = PendingConnections(listener)
         accept = partial(self._pending.serve, self._key, self._serve, lost_s=wire.OUTAGE_S)
         threading.Thread(target=accept, daemon=True).start()
-        self.gateway = None
         if relay:
             address = wire.join_address(LOOPBACK, self._port)
             self.gateway = Gateway(self._member_id, self._key, service_address=address, serve_launcher=self._serve)

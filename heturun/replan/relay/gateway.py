@@ -20,6 +20,7 @@ from contextlib import closing, suppress
 from itertools import count
 
 from heturun.replan.host.assignment import number
+from heturun.replan.relay.streams import start_thread
 from heturun.replan.relay.uplink import Uplink
 from pipeline.cluster import channel as wire
 from pipeline.cluster.pending_connections import RETRY_S, hang_up, raise_file_limit
@@ -113,7 +114,10 @@ class Gateway:
             except OSError:  # the gateway has closed, or descriptors have run out
                 time.sleep(RETRY_S)
                 continue
-            threading.Thread(target=self._serve, args=(request,), name="relay", daemon=True).start()
+            try:
+                start_thread(self._serve, request)
+            except OSError:
+                request.close()
 
     def _serve(self, request: socket.socket) -> None:
         handlers = {"expose": self._expose, "connect": self._connect, "stand-in": self._stand_in}
@@ -166,8 +170,10 @@ class Gateway:
             events.register(listener, select.POLLIN)
             while listener.fileno() in dict(events.poll()):
                 local, _ = listener.accept()
-                arguments = (local, target, attempt, request)
-                threading.Thread(target=self._forward, args=arguments, name="relay", daemon=True).start()
+                try:
+                    start_thread(self._forward, local, target, attempt, request)
+                except OSError:
+                    local.close()
 
     def _forward(self, local: socket.socket, target: ServiceName, attempt: int, lease: socket.socket) -> None:
         """Carry a connection that a stand-in has accepted."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from typing import Protocol
@@ -46,13 +47,22 @@ class LocalEnd:
             self._sock.shutdown(socket.SHUT_WR)
 
 
+def start_thread(target: Callable[..., None], *arguments: object) -> threading.Thread:
+    """Start a thread for one connection; raises `OSError` at a container's limit, so that only this one fails."""
+    thread = threading.Thread(target=target, args=arguments, name="relay", daemon=True)
+    try:
+        thread.start()
+    except RuntimeError as error:
+        raise OSError(f"the relay has run out of threads: {error}") from error
+    return thread
+
+
 def splice(one: StreamEnd, other: StreamEnd) -> None:
     """Copy in both directions until both ends have closed.
 
     When one end closes, all that it has sent is still delivered, and it receives nothing more.
     """
-    backwards = threading.Thread(target=_copy, args=(other, one), name="relay", daemon=True)
-    backwards.start()
+    backwards = start_thread(_copy, other, one)
     _copy(one, other)
     backwards.join()
 
@@ -60,6 +70,7 @@ def splice(one: StreamEnd, other: StreamEnd) -> None:
 def _copy(source: StreamEnd, target: StreamEnd) -> None:
     while data := source.receive_bytes(FRAME_BYTES):
         # Read on if the target has gone: to close the source with unread data would discard what is on its way there.
+        # The other direction tells the source to stop.
         with suppress(OSError):
             target.send_bytes(data)
     target.finish()

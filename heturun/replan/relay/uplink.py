@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 
 from heturun.replan.host.assignment import number
 from heturun.replan.relay.hub import ANSWER, ATTACH, MAX_PENDING_CALLS, OPEN
-from heturun.replan.relay.streams import MAX_STREAMS, LocalEnd, OpenStreams, last_attempt_of, splice
+from heturun.replan.relay.streams import MAX_STREAMS, LocalEnd, OpenStreams, last_attempt_of, splice, start_thread
 from pipeline.cluster import channel as wire
 from pipeline.cluster.relay.protocol import OPEN_S, ServiceName, checked_reply, failure_reply
 
@@ -83,10 +83,10 @@ class Uplink:
         with suppress(OSError), closing(self._dial()) as line:
             self.streams.add(line.sock)
             self._request(line, {"type": ATTACH})
-            threading.Thread(target=self._send_heartbeats, args=(line,), name="relay-heartbeat", daemon=True).start()
+            start_thread(self._send_heartbeats, line)
             while (call := line.receive()) is not None:
                 if self._answering.acquire(blocking=False):
-                    threading.Thread(target=self._answer, args=(call,), name="relay", daemon=True).start()
+                    start_thread(self._answer, call)
 
     def _send_heartbeats(self, line: wire.Channel) -> None:
         with suppress(OSError):  # the line has ended

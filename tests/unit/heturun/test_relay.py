@@ -8,6 +8,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from unittest import mock
 
 import pytest
 
@@ -159,6 +160,14 @@ def test_no_thread_or_descriptor_is_left_after_many_attempts(relay):
                 sender.sendall(bytes(30_000_000))
             relay.relaunch()
     wait_until(lambda: threading.active_count() <= most_threads and descriptors() <= most_descriptors, WAIT_S)
+
+
+def test_a_gateway_that_was_out_of_threads_serves_again(relay):
+    with mock.patch("heturun.replan.relay.gateway.start_thread", side_effect=OSError), pytest.raises(ConnectionError):
+        relay.exposed("b")
+    sender, reader = relay.stream("a", "b")
+    sender.sendall(b"!")
+    assert reader.recv(1) == b"!"
 
 
 # --- guards
