@@ -22,18 +22,12 @@ pytest.importorskip("trl")
 pytestmark = pytest.mark.forkable(transformers=True)
 
 QUICK = ("stock_step", "own_loss", "sft", "dpo_lora")
-FURTHER = (
-    "own_step",
-    "mixed_precision",
-    "seq2seq",
-    "dpo_continued",
-    "dpo_precomputed",
-    "dpo_resumed",
-    "dpo_changed_inputs",
-)
+FURTHER = ("own_step", "mixed_precision", "seq2seq", "dpo_changed_inputs")
+DPO = ("dpo_lora", "dpo_continued", "dpo_precomputed", "dpo_resumed")
 JOBS = {  # name -> ranks, flags, scenarios; the global batch is 8
     "2x1": (2, "--placement 2x1 --batch-size 8 --microbatches 4", QUICK),
     "2x1_further": (2, "--placement 2x1 --batch-size 8 --microbatches 4", FURTHER),
+    "2x1_dpo": (2, "--placement 2x1 --batch-size 8 --microbatches 4 --partition 2,2", DPO),
     "2+1": (3, "--placement 2+1 --microbatches 2", ("stock_step", "dpo_lora", "dpo_precomputed")),
     "V": (2, "--placement 2x1 --batch-size 8 --microbatches 4 --pipeline zb-v", ("own_loss", "dpo_lora")),
     "chunked": (2, "--placement 2x1 --batch-size 8 --microbatches 4 --chunked-loss on", ("stock_step",)),
@@ -83,7 +77,7 @@ def comparable(value):
     return torch.from_numpy(value) if isinstance(value, np.ndarray) else value
 
 
-@in_jobs(*QUICK, *FURTHER)
+@in_jobs(*QUICK, *FURTHER, *DPO)
 def test_every_rank_gets_the_values_of_the_stock_class(ranks, scenario, tmp_path, monkeypatch):
     monkeypatch.setenv("CI", "1")  # TRL would send telemetry
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
@@ -120,13 +114,14 @@ def test_a_job_says_why_the_outputs_go_to_every_stage(finished, job, scenario):
         assert len(re.findall(f"every stage gets the outputs of whole batches, since .*{reason}", printed)) == 1
 
 
-@in_jobs("dpo_lora", "dpo_continued", "dpo_precomputed", "dpo_resumed", jobs=("2x1", "2x1_further", "V"))
+@in_jobs(*DPO, jobs=("2x1", "2x1_dpo", "V"))
 def test_under_dpo_each_layer_is_on_one_stage_only(ranks, finished, job):
     first, second = (rank["costs"]["held"] for rank in ranks)
     layers = {name for name in ranks[0]["seen"]["weights"] if ".layers." in name}
     assert first | second == layers
     assert not first & second
     _, done = finished(job)
-    printed = done.stdout + done.stderr
-    assert printed.count("layers a second time") <= JOBS[job][2].count("dpo_changed_inputs")
+    assert "layers a second time" not in done.stdout + done.stderr
+    if "--partition" in JOBS[job][1]:
+        assert len(first) == len(second)
     assert max(rank["costs"]["loss"]["rows"] for rank in ranks) == MICROBATCH
