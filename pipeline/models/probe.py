@@ -269,7 +269,7 @@ class Probe(TorchFunctionMode):
             return stand_ins.sketch(function, self._sketched[id(args[1])], *args, **kwargs)
         read = args[:1] if name in FIRST_ARGUMENT_ONLY else (args, kwargs)
         needed = [each for each in tensors_in(read) if id(each) in self._originals]
-        if needed:
+        if not self._loaded.issuperset(map(id, needed)):
             self._load(needed)
         result = function(*args, **kwargs)
         if name == "data" and needed and result is not None:

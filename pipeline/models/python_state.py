@@ -30,6 +30,7 @@ _MEMBERS = ("_modules", "_parameters", "_buffers")
 _TABLES = frozenset({dict, OrderedDict, set, list, tuple})
 _MUTABLE_TABLES = _TABLES - {tuple}
 _TORCH_ATTRIBUTES = frozenset(vars(nn.Module()))
+_STDLIB = sysconfig.get_path("stdlib")
 _ABSENT = object()
 
 
@@ -212,7 +213,7 @@ def is_users_class(kind: type) -> bool:
 @cache
 def is_users_file(file: str) -> bool:
     """Whether a file belongs neither to Python nor to an installed package."""
-    return not file.startswith(sysconfig.get_path("stdlib")) and "-packages" not in file
+    return not file.startswith(_STDLIB) and "-packages" not in file
 
 
 class PythonState:
