@@ -40,6 +40,12 @@ def give_back_freed_memory() -> bool:
     return _set_thresholds(SMALLEST, SMALLEST)
 
 
+def give_back_until_tuned() -> None:
+    """Do as `give_back_freed_memory` unless a job has chosen already. Loading then leaves no gaps in the heap."""
+    if not _thresholds:
+        give_back_freed_memory()
+
+
 def _set_thresholds(mmap_bytes: int, trim_bytes: int, *, mappings: int = _DEFAULT_MAPPINGS) -> bool:
     if any(name.startswith("MALLOC_") or name == "GLIBC_TUNABLES" for name in os.environ):
         return False

@@ -26,6 +26,7 @@ from pipeline.core.attempt import current_attempt
 from pipeline.core.log import logging_rank
 from pipeline.errors import UserError
 from pipeline.models.global_rng import kept_generators
+from pipeline.models.mapped.memory import trim_heap
 from pipeline.models.mapped.store import host_store
 from pipeline.replan.attempt_settings import for_this_attempt
 from pipeline.train.startup import set_up_device
@@ -104,6 +105,7 @@ class TrainerBase(transformers.Trainer):
         settle_models(self.model, others=vars(self).values())
         self._running.start(batch, lambda inputs: self._get_num_items_in_batch([inputs], self.args.device))
         host_store().unlink_files()  # the ranks have met, so all have loaded their models
+        trim_heap()  # of what the trials have freed
 
     def _ensure_started(self, loader: Any = None) -> TrainerJob:
         """Start the job outside a training step: on a batch of the training data, or else of `loader`."""

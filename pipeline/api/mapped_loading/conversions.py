@@ -15,6 +15,7 @@ from typing import Any
 import safetensors.torch
 from torch import Tensor, nn
 
+from pipeline.cluster.malloc_tuning import give_back_until_tuned
 from pipeline.cluster.signals import current_watch
 from pipeline.core import patches
 from pipeline.models.mapped.memory import is_mapped
@@ -50,6 +51,7 @@ def _map_loaded_weights(modeling: ModuleType, loading: ModuleType) -> None:
     set_weight = patches.MAPPED_LOADING.original(loading, "set_param_for_module")
 
     def check_and_load(model: nn.Module, state_dict: Mapping[str, Any], *more: Any, **named: Any) -> Any:
+        give_back_until_tuned()
         with host_store().if_space_for(converted_bytes(model, state_dict)):
             return load_all(model, state_dict, *more, **named)
 
