@@ -131,13 +131,13 @@ def batch_options(folder, batch_size, callbacks=None):
 
 
 def changing_hosts(folder, batch_size):
-    """As `batch_options`. Rank 1 leaves after the first step, and the next attempt waits for the file `go`."""
+    """As `batch_options`. A signal ends the first attempt after one step, and the next waits for the file `go`."""
 
     class Changes(transformers.TrainerCallback):
         def on_step_end(self, args, state, control, **_):
             if RANK == 1 and state.global_step == 1:
                 signal.raise_signal(signal.SIGUSR1)
-            if WORLD_SIZE == 1:
+            if state.global_step == 2:
                 print("waiting for a host", flush=True)
                 while not Path("go").exists():
                     time.sleep(0.05)
