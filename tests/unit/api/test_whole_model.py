@@ -1,5 +1,6 @@
 """The parts of `hf_trainer/whole/` that need no job: checksums, the vote on a call, and who saves."""
 
+import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +16,7 @@ pytest.importorskip("accelerate")
 from pipeline.api.hf_trainer.whole import saving
 from pipeline.api.hf_trainer.whole.call_vote import CallVote
 from pipeline.api.hf_trainer.whole.checksums import Checksums, fast_checksum
+from pipeline.api.hf_trainer.whole.save_directory import mark_of, sees_save
 from pipeline.models.mapped.store import host_store
 
 LONG_S = 60.0
@@ -96,7 +98,7 @@ def test_a_call_runs_alone_if_the_store_is_gone():
 )
 def test_the_main_ranks_files_win_whichever_rank_comes_first(callers, written_by, tmp_path, monkeypatch):
     monkeypatch.setattr(saving, "SAVE_PATIENCE_S", 0.0)
-    world = SimpleNamespace(control=None, store=dist.HashStore())
+    world = SimpleNamespace(host="w0", control=None, store=dist.HashStore())
     for caller in callers:
 
         def stock(save_directory, caller=caller):
@@ -109,7 +111,7 @@ def test_the_main_ranks_files_win_whichever_rank_comes_first(callers, written_by
 
 
 def test_a_rank_does_not_take_an_earlier_save_of_the_main_rank_for_its_own(tmp_path):
-    world = SimpleNamespace(control=None, store=dist.HashStore())
+    world = SimpleNamespace(host="w0", control=None, store=dist.HashStore())
     main, other = (saving.Saving(world, SimpleNamespace(elastic=False)) for _ in range(2))
     main.begin_period("job", is_main=True)
     other.begin_period("job", is_main=False)
@@ -127,3 +129,13 @@ def test_a_rank_does_not_take_an_earlier_save_of_the_main_rank_for_its_own(tmp_p
         assert is_writing.wait(LONG_S)
         other.save_pretrained(model, pytest.fail, tmp_path)
         assert (tmp_path / "weights").read_text() == "new"
+
+
+def test_a_newer_file_on_a_hosts_own_disk_does_not_pass_for_the_main_ranks(tmp_path):
+    for seconds, disk in enumerate(["shared", "private"]):
+        (tmp_path / disk).mkdir()
+        (tmp_path / disk / "config.json").touch()
+        os.utime(tmp_path / disk / "config.json", (seconds, seconds))
+    mark = mark_of(tmp_path / "shared", "w0")
+    assert sees_save(tmp_path / "shared", "w1", mark)
+    assert not sees_save(tmp_path / "private", "w1", mark)

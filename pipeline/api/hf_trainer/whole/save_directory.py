@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
 _SHARD = re.compile(r"(?P<stem>.+?)(?P<number>-\d{5}-of-\d{5})?\.(safetensors|bin)")
 _CARD = "README.md"
@@ -50,18 +51,34 @@ def _move_files(source: Path, target: Path) -> None:
             path.unlink(missing_ok=True)
 
 
-def newest_file(directory: Path) -> tuple[int, str] | None:
-    """Return the time and the name of the file by which another rank can tell whether it shares the directory."""
-    with suppress(OSError):
-        return max(((path.stat().st_mtime_ns, path.name) for path in directory.iterdir()), default=None)
+class SaveMark(NamedTuple):
+    """What tells another rank whether it sees the directory that one rank has saved to."""
+
+    directory_id: str
+    newest_file: str
+    written_ns: int
+
+
+def mark_of(directory: Path, host: str) -> SaveMark | None:
+    """Return the mark of the save that has just been made; None if it has left no file."""
+    with suppress(OSError, ValueError):
+        written_ns, name = max((path.stat().st_mtime_ns, path.name) for path in directory.iterdir())
+        return SaveMark(_directory_id(directory, host), name, written_ns)
     return None
 
 
-def has_file(directory: Path, written_ns: int, name: str) -> bool:
-    """Whether this host sees the `newest_file` of another, or a later version of it."""
+def sees_save(directory: Path, host: str, mark: SaveMark) -> bool:
+    """Whether this host has the files of that save. A newer file proves nothing: it may be this host's own."""
     with suppress(OSError):
-        return (directory / name).stat().st_mtime_ns >= written_ns
+        if _directory_id(directory, host) == mark.directory_id:
+            return True
+        return (directory / mark.newest_file).stat().st_mtime_ns == mark.written_ns
     return False
+
+
+def _directory_id(directory: Path, host: str) -> str:
+    status = directory.stat()
+    return f"{host} {status.st_dev} {status.st_ino}"
 
 
 def has_weights_since(directory: Path, since: float) -> bool:

@@ -34,7 +34,14 @@ from transformers.utils.hub import PushToHubMixin
 from typing_extensions import override
 
 from pipeline.api.export import export_model, saving_on_this_rank
-from pipeline.api.hf_trainer.whole.save_directory import has_file, has_weights_since, locked, newest_file, staging_for
+from pipeline.api.hf_trainer.whole.save_directory import (
+    SaveMark,
+    has_weights_since,
+    locked,
+    mark_of,
+    sees_save,
+    staging_for,
+)
 from pipeline.api.own_module import replaced
 from pipeline.cluster.progress import SharedValues, StoreValues
 from pipeline.cluster.world import World
@@ -189,14 +196,14 @@ class Saving:
         self.has_saved = True
 
     def _write_as_main(self, key: _Key, directory: Path, write: Callable[[], None]) -> None:
-        newest = None
+        mark = None
         self._announce(f"{key}/begun", True)
         try:
             with locked(directory):
                 write()
-                newest = newest_file(directory)
+                mark = mark_of(directory, self._world.host)
         finally:
-            self._announce(f"{key}/done", newest)
+            self._announce(f"{key}/done", mark)
 
     def _write_unless_main_does(
         self, key: _Key, directory: Path, write: Callable[[], None], *, on_every_host: bool
@@ -206,13 +213,13 @@ class Saving:
                 if not self._read(f"{key}/begun", 0.0):  # if the main rank comes now, its files replace these
                     write()
                     return
-        newest = self._wait_for_main(key)
-        if newest is None or (on_every_host and not has_file(directory, *newest)):
+        mark = self._wait_for_main(key)
+        if mark is None or (on_every_host and not sees_save(directory, self._world.host, SaveMark(*mark))):
             with locked(directory):
                 write()
 
     def _wait_for_main(self, key: _Key) -> Any:
-        """Return the `newest_file` of the main rank's save once it is done; None if it has failed.
+        """Return the `SaveMark` of the main rank's save once it is done; None if it has failed.
 
         A save that is done already may be an earlier one, which that rank made alone. It then begins another soon.
         """
