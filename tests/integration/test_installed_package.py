@@ -225,16 +225,19 @@ def test_fit_trainer_and_export_work_outside_the_checkout(installed: Installatio
 
 @thorough
 @pytest.mark.timeout(600)
-def test_a_host_joins_with_the_commands_of_the_readme(installed: Installation, tmp_path: Path) -> None:
+@pytest.mark.parametrize("way", ["direct", "relayed"])
+def test_a_host_joins_with_the_commands_of_the_readme(installed: Installation, tmp_path: Path, way: str) -> None:
     (tmp_path / "my.py").write_text(USER_SCRIPT + "heturun.fit(model, rows, epochs=100_000)")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
     shown = re.findall(r"^    (heturun .*--key-file.*?) +#", (ROOT / "README.md").read_text(), re.MULTILINE)
+    commands = {"direct": shown[:2], "relayed": shown[2:]}[way]
+    assert ("--relay" in commands[0]) == (way == "relayed")
     env = clean_environment(PATH=f"{installed.bin}:{os.environ['PATH']}", TMPDIR=str(tmp_path), OMP_NUM_THREADS="1")
     env.pop("PYTHONPATH", None)
     with contextlib.ExitStack() as running:
-        for command, awaited in zip(shown, ("hosts can join with", "joined the job"), strict=True):
-            argv = command.replace("7000", port).replace("w0:", "127.0.0.1:").split()
+        for command, awaited in zip(commands, ("hosts can join with", "joined the job"), strict=True):
+            argv = re.sub("w0:7000|HOST:PORT", "127.0.0.1:7000", command).replace("7000", port).split()
             with (log := tmp_path / f"{argv[1]}.log").open("w") as output:
                 process = subprocess.Popen(argv, cwd=tmp_path, env=env, stdout=output, stderr=output)
             running.callback(process.wait, 120)
