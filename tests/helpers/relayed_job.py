@@ -114,7 +114,7 @@ class Job:
     def _start(self, host: str, command: list[str]) -> Command:
         home = str(self.net.local)
         environment = clean_environment(HOME=home, PYTHONPATH=str(ROOT), HF_HUB_OFFLINE="1", **self.variables)
-        for name in ("XDG_CACHE_HOME", "XDG_STATE_HOME", "HF_HOME", "TORCHINDUCTOR_CACHE_DIR"):
+        for name in ("XDG_CACHE_HOME", "XDG_STATE_HOME", "HETURUN_MAPPED_DIR", "HF_HOME", "TORCHINDUCTOR_CACHE_DIR"):
             environment.pop(name, None)
         log = self._logs / f"{self.net.tag}-{len(self.commands)}-{host}.log"
         with log.open("w") as output:

@@ -62,6 +62,7 @@ def main():
     args = parse_arguments()
     # Neither CUDA nor a pool of threads survives a fork, and torch reads these when it is imported.
     os.environ.update(CUDA_VISIBLE_DEVICES="", OMP_NUM_THREADS="1")
+    os.environ.setdefault("HETURUN_MAPPED_DIR", str(args.out.absolute() / "mapped"))  # not in the home directory
     huggingface_hub.constants.HF_HUB_OFFLINE = True
     gc.disable()  # until `search` has made all imports
     from tests.random_jobs.search import PASSING, Trial, search
