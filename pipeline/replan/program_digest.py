@@ -26,6 +26,7 @@ from typing import Any
 import psutil
 import torch
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
 from pipeline.cluster.version_check import version_string
 from pipeline.models.origins import checksum
@@ -35,7 +36,8 @@ MAX_OBJECTS = 1_000_000  # more than this is a data set, which would take longer
 MAX_COMPARED_ELEMENTS = 1 << 16  # a larger tensor counts as a weight
 _PLAIN = frozenset({bool, int, float, complex, str, bytes, type(None), torch.dtype, torch.device})
 _TABLES = frozenset({dict, OrderedDict, set, frozenset, list, tuple})
-_STATELESS = (logging.Logger, type(threading.Lock()), type(threading.RLock()), GetSetDescriptorType)
+_STATELESS = (logging.Logger, type(threading.Lock()), type(threading.RLock()), GetSetDescriptorType, RemovableHandle)
+_HOOK_TABLES = [name for name in vars(nn.Module()) if "_hooks" in name]
 _SALTED_HASH = "_original_object_hash"  # of transformers' GenerationConfig; it differs in every process
 # Code that uses one of these names may depend on more than the objects that it refers to.
 _READS_OUTSIDE = frozenset(
@@ -154,9 +156,7 @@ def _parts_of(value: Any) -> Collection[Any]:
     if kind in (set, frozenset):
         return sorted(value, key=repr)
     if isinstance(value, nn.Module):
-        # Most attributes are torch's empty tables of hooks.
-        used = {name: held for name, held in vars(value).items() if type(held) is not OrderedDict or held}
-        return [kind, used]
+        return _parts_of_layer(value)
     if isinstance(value, Tensor):
         return _parts_of_tensor(value)
     if isinstance(value, type):
@@ -182,6 +182,18 @@ def _parts_of(value: Any) -> Collection[Any]:
     if isinstance(value, _STATELESS):
         return []
     return _parts_of_object(value)
+
+
+def _parts_of_layer(layer: nn.Module) -> list[Any]:
+    """Describe an `nn.Module`. Its hooks are numbered anew, since torch's numbers count all hooks of the process."""
+    attributes = dict(vars(layer))
+    numbers: dict[int, int] = {}
+    hooks = []
+    for table_name in _HOOK_TABLES:
+        for key, hook in attributes.pop(table_name, {}).items():
+            number = numbers.setdefault(key, len(numbers))
+            hooks.append((table_name, number, hook))
+    return [type(layer), attributes, hooks]
 
 
 def _parts_of_object(value: Any) -> list[Any]:

@@ -43,4 +43,5 @@ def test_a_relaunch_repeats_its_trials_only_after_an_edit_and_equals_the_stock_c
     adapter = f"{LAST}/adapter_model.safetensors"
     torch.testing.assert_close(load_file(tmp_path / adapter), load_file(stock / adapter), rtol=0, atol=1e-4)
     for logged, expected in zip(logs_in(tmp_path), logs_in(stock), strict=True):
+        del logged["num_tokens"], expected["num_tokens"]  # TRL counts them from 0 after any resume
         assert logged == pytest.approx(expected, rel=1e-3)

@@ -90,6 +90,14 @@ def test_an_unchanged_model_gets_the_same_plan_without_a_trial_on_other_weights_
     assert asdict(reused) == asdict(traced)
 
 
+def test_the_same_hook_under_another_number_changes_nothing(job):
+    for expected in (["trace", "check"], []):
+        model = Net()
+        model.handle = model.layers[1].register_forward_hook(lambda *_: None, with_kwargs=True)
+        job.attempt(model)
+        assert job.trials == expected
+
+
 def test_a_new_cut_is_checked_on_the_known_trace(job):
     job.attempt(Net())
     job.attempt(Net(), first_blocks=(0, 1))
