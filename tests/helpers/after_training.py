@@ -155,7 +155,8 @@ class SampleOnMain(transformers.TrainerCallback):
 
     def on_step_end(self, args, state, control, model, **_):
         if state.is_world_process_zero:
-            self._results[f"main: sample {state.global_step}"] = generated(model)
+            with torch.inference_mode(args.use_cpu):
+                self._results[f"main: sample {state.global_step}"] = generated(model)
         if state.global_step == 2:
             barrier()
 
@@ -225,7 +226,8 @@ def full(script):
         results["pickled"] = logits(torch.load(io.BytesIO(pickled.getvalue()), weights_only=False))
 
     halve_mlps(model)
-    script.call("edited on all ranks", generated, model)
+    with torch.inference_mode(trainer.args.use_cpu):
+        script.call("edited on all ranks", generated, model)
     trainer.remove_callback(SampleOnMain)
     trainer.train()
     results["trained twice"] = state(model)

@@ -44,7 +44,10 @@ class _Offer(NamedTuple):
 
 
 class ForeignWeights:
-    """One rank's values of the other stages' tensors. Only `fetch` needs other ranks."""
+    """One rank's values of the other stages' tensors. Only `fetch` needs other ranks.
+
+    A script may call its model in inference mode. The tensors made here outlive that call, and may be trained.
+    """
 
     def __init__(self, loop: LoopJob, checksums: Checksums) -> None:
         self._loop = loop
@@ -67,6 +70,7 @@ class ForeignWeights:
                 if not tensor.is_meta:
                     self._hidden.append((tensor, _in_file(tensor)))
 
+    @torch.inference_mode(False)
     def show(self) -> None:
         """Give the released tensors the values that are known."""
         for tensor, value in self._hidden:
@@ -79,6 +83,7 @@ class ForeignWeights:
         self._freed_scales = []
         move_attached(self._model)
 
+    @torch.inference_mode(False)
     def hide(self) -> None:
         """Release those tensors again, and keep their values where they are."""
         for tensor, _ in self._shown:
@@ -86,6 +91,7 @@ class ForeignWeights:
             self._hidden.append((tensor, value))
         self._release_shown()
 
+    @torch.inference_mode(False)
     def hide_in_files(self, *, with_trained: bool) -> None:
         """Release them for training, which needs the memory of any value that has been changed or moved to the GPU."""
         self.keep((tensor for tensor, _ in self._shown), with_trained=with_trained)
@@ -98,6 +104,7 @@ class ForeignWeights:
 
     # --- with the other stages
 
+    @torch.inference_mode(False)
     def fetch(self, *, receives: bool = True) -> str | None:
         """Bring the hidden values up to date, and return why this rank cannot. All stages of the pipeline call it.
 

@@ -132,6 +132,7 @@ class ModelState:
                 self._move_outer_tensors()
             offload_layers(self._model)
 
+    @torch.inference_mode(False)  # they stay there after the script's call
     def _move_outer_tensors(self) -> None:
         """Move to the GPU the tensors that are read outside a layer, and the one that decides `model.device`."""
         state = dict(named_state(self._model))
