@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -67,6 +68,10 @@ def _adapt_every_trainer(module: Any) -> None:
     def create(kind: type, /, *_: Any, **__: Any) -> Any:
         from pipeline.api.hf_trainer.trainer import adapt_trainer
 
+        # The callbacks for wandb and DVCLive build one on the main rank alone, only to save the model.
+        calling_module = str(sys._getframe(1).f_globals.get("__name__"))
+        if kind is stock and calling_module.startswith("transformers.integrations."):
+            return object.__new__(stock)
         if stock.training_step is not stock_step:
             raise UserError(
                 "--trainer: the program has replaced Trainer.training_step, which the pipeline would bypass; put the "
@@ -79,7 +84,7 @@ def _adapt_every_trainer(module: Any) -> None:
     def initialise(self: Any, *more: Any, **named: Any) -> None:
         from pipeline.api.hf_trainer.trainer import Trainer
 
-        if "_job" in vars(self):  # heturun's constructor is the caller
+        if type(self) is stock or "_job" in vars(self):  # it is not adapted, or heturun's constructor is the caller
             initialise_stock(self, *more, **named)
         else:  # a subclass calls Trainer.__init__ by name
             Trainer.__init__(self, *more, **named)

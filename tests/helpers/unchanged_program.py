@@ -15,11 +15,13 @@ import signal
 import time
 from dataclasses import dataclass
 from pathlib import Path
+from unittest.mock import Mock
 
 import torch
 import torch.distributed as dist
 import transformers
 from accelerate import Accelerator, PartialState
+from transformers.integrations import DVCLiveCallback
 from transformers.trainer import Trainer
 
 RANK = int(os.environ.get("RANK", 0))
@@ -106,6 +108,10 @@ def best_model(folder, batch_size):
     args = arguments(folder, batch_size, **every_step, **best)
     trainer = Trainer(model, args, train_dataset=rows(24), eval_dataset=rows(5), compute_metrics=score)
     seen = train(trainer)
+
+    # A tracker builds a Trainer on the main rank alone. The ranks must still meet in the next scenario.
+    DVCLiveCallback.on_train_end(Mock(_log_model=True), args, trainer.state, trainer.control, model=model)
+    assert RANK != 0 or (folder / "best" / "adapter_model.safetensors").exists()
     best_step = int(trainer.state.best_model_checkpoint.rpartition("-")[2])
     return seen | {"best": best_step, "loss": trainer.evaluate()["eval_loss"]}
 
