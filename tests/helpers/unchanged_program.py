@@ -98,6 +98,8 @@ def best_model(folder, batch_size):
     """An adapter whose best checkpoint is not the last."""
     import peft
 
+    if RANK == 0:
+        llama().save_pretrained(folder)  # saving the adapter there must not remove it
     model = peft.get_peft_model(llama(), peft.LoraConfig(task_type="CAUSAL_LM"))
     every_step = {"eval_strategy": "steps", "save_strategy": "steps", "eval_steps": 1, "save_steps": 1}
     best = {"load_best_model_at_end": True, "save_total_limit": 1, "metric_for_best_model": "score"}

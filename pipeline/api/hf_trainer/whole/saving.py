@@ -47,6 +47,7 @@ from pipeline.cluster.progress import SharedValues, StoreValues
 from pipeline.cluster.world import World
 from pipeline.core import patches
 from pipeline.core.log import get_logger
+from pipeline.core.trainer_program import is_trainer_program
 from pipeline.settings import Settings
 
 logger = get_logger(__name__)
@@ -128,7 +129,9 @@ class Saving:
                 stack.enter_context(_separate_storages(model))
                 target = path
                 # An export removes the weights that it finds, such as the merged model beside this adapter.
-                if path == directory and has_weights_since(directory, self._whole_since):
+                # An unchanged program keeps older ones too, as under the stock class.
+                kept_since = 0.0 if is_trainer_program() else self._whole_since
+                if path == directory and has_weights_since(directory, kept_since):
                     target = Path(stack.enter_context(staging_for(directory)))
                 export_model(model, {}, target, init=self._settings.init)
             logger.info("exported %s on %s", path, self._world.host)
