@@ -199,6 +199,14 @@ def lora(script):
     trainer.save_model(script.folder / "merged")  # it must leave that model there
     results["merged: files"] = dict.fromkeys(path.name for path in script.folder.glob("merged/model.*"))
 
+    if trainer.is_world_process_zero():
+        trainer.model = merged
+    trainer.accelerator.wait_for_everyone()
+    trainer.model = merged
+    trainer.save_model(script.folder / "assigned")
+    if script.folder.joinpath("merged", "training_args.bin").exists():  # this rank shares the main rank's disk
+        results["some: assigned and reloaded"] = reloaded(script.folder / "assigned")
+
 
 def full(script):
     """Tied weights, the options of `save_pretrained`, and more training by the same Trainer and by another."""

@@ -63,6 +63,12 @@ class TrainerBase(transformers.Trainer):
         return job.is_started
 
     @property
+    def _has_replaced_model(self) -> bool:
+        """Whether the script has assigned another model, such as a merged one, while the first one's job runs."""
+        job = self._job
+        return job is not None and job.model is not self.model and job.loop.is_running and job.state.is_whole
+
+    @property
     def _running(self) -> TrainerJob:
         assert self._job is not None
         return self._job

@@ -40,9 +40,11 @@ class CheckpointMixin(TrainerBase):
 
     @override
     def _save(self, output_dir: str | None = None, state_dict: Any = None) -> None:
+        directory = Path(self.args.output_dir if output_dir is None else output_dir)
+        if self._has_replaced_model:
+            return self._running.saving.write_on_main(directory, partial(super()._save, output_dir, state_dict))
         if state_dict is not None or not self._is_started:
             return super()._save(output_dir, state_dict)
-        directory = Path(self.args.output_dir if output_dir is None else output_dir)
         path = directory if hasattr(self.model, "save_pretrained") else directory / SAFE_WEIGHTS_NAME
         job = self._running
         if job.state.is_whole:

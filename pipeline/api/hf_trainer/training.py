@@ -62,7 +62,7 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
             return prepare_stock(model, *more, **named)
 
         def wait_for_everyone() -> None:
-            if self._is_started:
+            if self._is_started or self._has_replaced_model:  # only some ranks may have replaced it
                 self._running.vote()
             else:
                 self.args.distributed_state.wait_for_everyone()

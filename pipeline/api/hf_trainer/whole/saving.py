@@ -140,6 +140,10 @@ class Saving:
 
         self._save(directory, f"export {path.name}", write, on_every_host=more_files is None)
 
+    def write_on_main(self, directory: Path, write: Callable[[], None]) -> None:
+        """Let the other callers wait for a `write` that does nothing on their own ranks."""
+        self._save(directory, "files of the main rank", write, on_every_host=False)
+
     def save_pretrained(self, model: nn.Module, stock: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         """Stand in for `stock`, which is a model's `save_pretrained`."""
         options = named_arguments(stock, args, kwargs)
