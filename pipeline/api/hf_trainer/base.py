@@ -161,7 +161,7 @@ class TrainerBase(transformers.Trainer):
     @override
     def end(self) -> None:
         if self._job is not None:
-            self._job.close()
+            self._job.end()
 
 
 def _join(args: Any) -> World:

@@ -84,9 +84,7 @@ class TrainerJob:
         settings = given.settings
         self._must_split = options.settings.microbatches is not None  # a count that the launcher gives changes no loss
         self._accumulate = args.gradient_accumulation_steps
-        self.loop = LoopJob(
-            model, user_optimizer, given, world, files=ModelFiles(model), check=True, close=self._close_at_exit
-        )
+        self.loop = LoopJob(model, user_optimizer, given, world, files=ModelFiles(model), check=True, close=self.end)
         self.state = ModelState(self.loop)
         self.saving = Saving(world, settings)
         self.methods = ModelMethods(self.loop, self.state, self.saving, self.call)
@@ -140,12 +138,15 @@ class TrainerJob:
         with self.methods.originals():
             self.loop.close()
 
-    def _close_at_exit(self) -> None:
+    def end(self) -> None:
+        """Close the job at the script's wish, or at its exit."""
         try:
             self.close()
         except PeerLost:
             if not self.state.is_whole:  # else no rank needs another, and one may merge or upload beyond --timeout
                 raise
+            with self.methods.originals():
+                self.loop.close()  # it has failed, so this waits for nobody
 
     # --- training
 
@@ -181,7 +182,7 @@ class TrainerJob:
                 must_split=self._must_split,
             )
         self._running.append(self)
-        self._until_closed.enter_context(ending_with_the_group(self.close))
+        self._until_closed.enter_context(ending_with_the_group(self.end))
         if self.is_split:
             self._until_closed.enter_context(self.methods.serving_at_barriers())
         if self.optimizer in self._trained_in_stages and self.optimizer.state:

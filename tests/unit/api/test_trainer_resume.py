@@ -1,6 +1,8 @@
-"""`heturun.Trainer` resumes checkpoints that have no state of heturun, with the weights that transformers renames."""
+"""`heturun.Trainer` loads checkpoints whose weights transformers renames or peft computes, and ends its job."""
 
 from __future__ import annotations
+
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -8,6 +10,7 @@ import transformers
 from torch.testing import assert_close
 
 import heturun
+from pipeline.errors import PeerLost
 
 pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.15")
@@ -42,3 +45,13 @@ def test_a_resumed_checkpoint_of_the_stock_class_ends_like_the_uninterrupted_run
 
     uninterrupted = final_weights(transformers.Trainer, "stock")
     assert_close(final_weights(heturun.Trainer, "resumed", "stock/checkpoint-1"), uninterrupted)
+
+
+def test_end_does_not_fail_for_a_rank_that_is_still_uploading(tmp_path):
+    model, rows = vit()
+    args = transformers.TrainingArguments(str(tmp_path), max_steps=1, save_strategy="no", use_cpu=True)
+    trainer = heturun.Trainer(model, args, train_dataset=rows)
+    trainer.train()
+    with patch.object(trainer._job.loop, "agree", side_effect=PeerLost("rank 0 has not come within --timeout")):
+        trainer.end()
+    assert trainer._job.is_closed
