@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.api.export import WEIGHTS_FILE, one_line, save_processing_class, tolerate_bad_configs
+from pipeline.checkpointing.directory import find_latest
 from pipeline.checkpointing.pretrained import open_source
 from pipeline.checkpointing.weight_matching import ModelState, match
 from pipeline.core.log import get_logger
@@ -103,6 +104,11 @@ def _is_peft(model: Any) -> bool:
     return hasattr(type(model), "get_base_model") and hasattr(model, "peft_config")
 
 
+def learns_prompts(model: Any) -> bool:
+    """Whether peft saves the output of a model's prompt encoder, in place of its weights."""
+    return _is_peft(model) and any(config.is_prompt_learning for config in model.peft_config.values())
+
+
 def _adapter_folder(adapter: str) -> Path:
     return Path("" if adapter == "default" else adapter)
 
@@ -183,14 +189,22 @@ def without_base_matrices(model: Any, weights: Mapping[str, Tensor]) -> dict[str
 
 
 def load_exported(model: nn.Module, path: Path) -> None:
-    """Copy the weights of an export into the tensors that this rank holds.
+    """Copy the weights of an export into this rank's tensors. A model that `learns_prompts` needs a checkpoint.
 
     Raises:
         UserError: the export lacks a trained weight, or has another shape for one. Nothing is changed then.
     """
     state = dict(named_state(model))
     readers: dict[int, Callable[[], Tensor]] = {}
-    if _is_peft(model) and path.is_dir():
+    checkpoint = find_latest(path) if learns_prompts(model) and path.is_dir() else None
+    if checkpoint is not None:
+        from pipeline.checkpointing import dcp  # slow to import
+
+        source = dcp.weight_reader(checkpoint)
+        for name, tensor in state.items():
+            if tensor.requires_grad and source.shapes.get(name) == tensor.shape:
+                readers[id(tensor)] = partial(source.read, name)
+    elif _is_peft(model) and path.is_dir():
         for file, names in layout_of(model).items():
             source = open_source(path / file)
             for key, name in names.items():

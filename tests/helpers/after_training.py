@@ -305,6 +305,19 @@ def sft_then_dpo(script):
     script.results["a trainer for the merged model"] = loss(script.trainer(merged))
 
 
+@flags("--partition balanced")
+def best_prompt(script):
+    """Prompt tuning, whose best checkpoint is not the last."""
+    model = peft.get_peft_model(llama(), peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2))
+    every_step = {"eval_strategy": "steps", "save_strategy": "steps", "eval_steps": 1, "save_steps": 1}
+    trainer = script.trainer(model, load_best_model_at_end=True, metric_for_best_model="score", **every_step)
+    trainer.compute_metrics = lambda _: {"score": -trainer.state.global_step}
+    trainer.train()
+    model.save_pretrained(script.folder)
+    script.results["adapter"] = peft.load_peft_weights(str(script.folder), device="cpu")
+    script.results["evaluate"] = loss(trainer)
+
+
 def _quantised(script, kind, *, on_meta):
     base = script.folder / f"base-{script.rank}"
     llama().save_pretrained(base)

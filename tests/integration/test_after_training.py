@@ -23,6 +23,7 @@ JOBS = {  # name -> the launcher's flags, the script's, the scenarios; `refused`
     "2x1": ("", "--placement 2x1", ("lora", "full", "no_disk", "stay_split", "refused")),
     "2x1_further": ("", "--placement 2x1", ("gradients", "sft_then_dpo", *QUANTISED, "no_memory", "failed_transfer")),
     "unchanged": ("--trainer", "--placement 2x1", ("lora", "full", "gradients", "sft_then_dpo", "nf4", "refused")),
+    "prompts": ("--trainer", "--placement 2x1", ("best_prompt",)),
     "2x2": ("", "--placement 2x2", ("lora", "full", "sft_then_dpo", "no_disk")),
     "2+1": ("", "--placement 2+1", ("lora",)),
     "1x2": ("", "--placement 1x2", ("lora",)),
@@ -100,7 +101,7 @@ def in_jobs(*scenarios, without=()):
     return lambda test: mark_long(pytest.mark.parametrize(("job", "scenario"), cases)(test))
 
 
-@in_jobs("lora", "full", "gradients", "sft_then_dpo", *QUANTISED, *STAYING_SPLIT)
+@in_jobs("lora", "full", "gradients", "sft_then_dpo", "best_prompt", *QUANTISED, *STAYING_SPLIT)
 def test_the_end_of_a_script_gives_the_results_of_the_stock_class(ranks, stock, scenario):
     assert_as_stock(ranks, stock(scenario))
 

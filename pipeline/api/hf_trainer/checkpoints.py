@@ -19,7 +19,7 @@ from typing_extensions import override
 from pipeline.api.hf_trainer import resuming
 from pipeline.api.hf_trainer.base import TrainerBase
 from pipeline.api.hf_trainer.snapshots import STATE_DIRECTORY, TrainerSnapshots
-from pipeline.api.model_files import load_exported
+from pipeline.api.model_files import learns_prompts, load_exported
 from pipeline.core import patches
 from pipeline.errors import UserError
 from pipeline.replan.attempt_settings import trains_once
@@ -113,7 +113,7 @@ class CheckpointMixin(TrainerBase):
         if self._snapshots is not None and resume_from_checkpoint == self._snapshots.resumed:
             return None  # the weights are loaded with the optimiser's state
         if self._is_started:
-            return self._running.load_weights(resume_from_checkpoint)
+            return self._load_weights(resume_from_checkpoint)
         warn = self._issue_warnings_after_load
 
         def load_renamed_weights(load_result: Any) -> None:
@@ -166,7 +166,13 @@ class CheckpointMixin(TrainerBase):
     def _load_best_model(self) -> None:
         job = self._ensure_started()
         job.synchronise()
-        job.load_weights(self.state.best_model_checkpoint)
+        self._load_weights(self.state.best_model_checkpoint)
+
+    def _load_weights(self, checkpoint: str) -> None:
+        path = Path(checkpoint)
+        if learns_prompts(self.model) and (path / STATE_DIRECTORY).is_dir():
+            path /= STATE_DIRECTORY
+        self._running.load_weights(path)
 
     # --- snapshots
 

@@ -47,6 +47,31 @@ def test_a_resumed_checkpoint_of_the_stock_class_ends_like_the_uninterrupted_run
     assert_close(final_weights(heturun.Trainer, "resumed", "stock/checkpoint-1"), uninterrupted)
 
 
+@pytest.mark.parametrize("method", ["PromptTuningConfig", "PromptEncoderConfig"])
+def test_the_best_prompt_encoder_is_loaded_at_the_end(tmp_path, method):
+    peft = pytest.importorskip("peft")
+    transformers.set_seed(0)
+    base = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=16, initializer_range=0.2, **SIZES))
+    options = {"encoder_hidden_size": 8} if method == "PromptEncoderConfig" else {}
+    model = peft.get_peft_model(base, getattr(peft, method)(task_type="CAUSAL_LM", num_virtual_tokens=2, **options))
+    rows = [{"input_ids": tokens, "labels": tokens} for tokens in torch.randint(16, (8, 5))]
+    evaluated = []
+
+    def encoder_weights():
+        return torch.cat([weight.detach().flatten() for weight in model.prompt_encoder.parameters()])
+
+    def falling_score(_):
+        evaluated.append(encoder_weights())
+        return {"score": -len(evaluated)}
+
+    every_step = {"eval_strategy": "steps", "eval_steps": 1, "save_steps": 1}
+    best = {"load_best_model_at_end": True, "metric_for_best_model": "score"}
+    args = transformers.TrainingArguments(str(tmp_path), max_steps=2, use_cpu=True, **every_step, **best)
+    heturun.Trainer(model, args, train_dataset=rows, eval_dataset=rows, compute_metrics=falling_score).train()
+    assert torch.equal(encoder_weights(), evaluated[0])
+    assert not torch.equal(encoder_weights(), evaluated[1])
+
+
 def test_end_does_not_fail_for_a_rank_that_is_still_uploading(tmp_path):
     model, rows = vit()
     args = transformers.TrainingArguments(str(tmp_path), max_steps=1, save_strategy="no", use_cpu=True)
