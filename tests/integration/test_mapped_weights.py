@@ -1,11 +1,13 @@
 """Programs whose weights lie in mapped files under --trainer, against the same programs in one stock process."""
 
+import os
 import sys
 from types import SimpleNamespace
 
 import pytest
 import torch
 
+from tests.conftest import thorough
 from tests.helpers.heturun_jobs import heturun
 
 pytest.importorskip("transformers", minversion="5.15")
@@ -15,6 +17,7 @@ pytest.importorskip("bitsandbytes")
 from tests.helpers import mapped_script
 
 pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("mapped_weights")]
+QUICK = ["after_refusal", "merged", "aliased", "resumed_adapter", "dora_on_nf4"]
 TOLERANCES = {
     "resumed": 2e-4,  # the norm of millions of gradients depends on the order of the sum
     "resumed_from_stock": 2e-4,
@@ -32,12 +35,14 @@ def job(tmp_path_factory):
     store = directory / "mapped"
     store.mkdir()
     (store / "of-a-killed-job.heturun-weight").touch()
-    program = (sys.executable, mapped_script.__file__, *mapped_script.SCENARIOS)
+    scenarios = mapped_script.SCENARIOS if "HETURUN_THOROUGH" in os.environ else QUICK
+    program = (sys.executable, mapped_script.__file__, *scenarios)
     layout = ("--placement", "2x1")
     done = heturun("-w", "2", "--trainer", *program, *layout, cwd=directory, HETURUN_MAPPED_DIR=str(store))
     return SimpleNamespace(directory=directory, store=store, status=done.returncode, errors=done.stderr[-8000:])
 
 
+@thorough(except_cases=QUICK)
 @pytest.mark.parametrize("name", mapped_script.SCENARIOS)
 def test_a_program_gives_the_stock_values_without_a_private_model(job, name, tmp_path, monkeypatch):
     paths = sorted(job.directory.glob(f"{name}-*.pt"))
