@@ -94,7 +94,7 @@ def test_an_unchanged_program_has_the_stock_results(output_of, launcher, scenari
 @thorough
 def test_an_unchanged_program_is_estimated_profiled_planned_and_run(output_of, tmp_path):
     program = (PYTHON, *MODULE, "--output", ".", "--scenarios", "own_classes")
-    assert "MiB" in run(tmp_path, *LAUNCH, "--dry-run", *program, *TWO_STAGES)
+    assert "activations" in run(tmp_path, *LAUNCH, "--dry-run", *program, *TWO_STAGES)
     run(tmp_path, *HETURUN, "profile", "--trainer", "--out", "p.json", "--", *program)
     assert not list(tmp_path.glob("*.pt"))
 
