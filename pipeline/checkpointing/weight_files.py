@@ -55,20 +55,20 @@ def checkpoint_at(path: str | Path) -> Path | None:
     return find_latest(path)
 
 
-def open_files(path: str | Path, config: Mapping[str, Any] | None = None) -> Source:
+def open_files(path: str | Path, config: Mapping[str, Any] | None = None, *, may_unpickle: bool = True) -> Source:
     """Open a file, a directory or a model on the hub; its config.json, if any, must agree with `config`.
 
     Raises:
         UserError: it cannot be read, holds no tensors, or is of another configuration.
     """
     if is_hub_model_id(path):
-        return replace(open_files(_download(str(path)), config), where=str(path))
+        return replace(open_files(_download(str(path)), config, may_unpickle=may_unpickle), where=str(path))
     path = Path(path)
     try:
         if path.is_dir():
-            source = _open_folder(path, config or {})
+            source = _open_folder(path, config or {}, may_unpickle)
         else:
-            source = _open_file(path)
+            source = _open_file(path, may_unpickle)
     except OSError as error:
         raise UserError(
             f"--init {path}: cannot be read ({error.strerror or error}){missing_owner_hint(path)}"
@@ -99,22 +99,22 @@ def _download(name: str) -> Path:
     )
 
 
-def _open_folder(path: Path, config: Mapping[str, Any]) -> Source:
+def _open_folder(path: Path, config: Mapping[str, Any], may_unpickle: bool) -> Source:
     stored_config = _checked_config(path, config)
     for name in ("model.safetensors", "pytorch_model.bin"):
         if (path / name).is_file():
-            return replace(_open_file(path / name), where=str(path), config=stored_config)
+            return replace(_open_file(path / name, may_unpickle), where=str(path), config=stored_config)
         index = path / f"{name}.index.json"
         if index.is_file():
-            return replace(_open_parts(path, index), config=stored_config)
+            return replace(_open_parts(path, index, may_unpickle), config=stored_config)
     raise UserError(
         f"--init {path}: no model.safetensors in it, nor an index of several; did save_pretrained write it?"
     )
 
 
-def _open_parts(path: Path, index: Path) -> Source:
+def _open_parts(path: Path, index: Path, may_unpickle: bool) -> Source:
     files = set(_json(index).get("weight_map", {}).values())
-    parts = [_open_file(path / str(name)) for name in sorted(files)]
+    parts = [_open_file(path / str(name), may_unpickle) for name in sorted(files)]
     part_of = {name: part for part in parts for name in part.shapes}
     shapes = {name: part.shapes[name] for name, part in part_of.items()}
     return Source(str(path), shapes, lambda name: part_of[name].read(name))
@@ -143,7 +143,7 @@ def _json(path: Path) -> dict[str, Any]:
     return values
 
 
-def _open_file(path: Path) -> Source:
+def _open_file(path: Path, may_unpickle: bool = True) -> Source:
     """Open a file by its magic bytes; the suffix only chooses the error for anything else."""
     from pipeline.zoo.mxnet.params import FILE
 
@@ -154,12 +154,12 @@ def _open_file(path: Path) -> Source:
     if start[8:9] == b"{":  # a JSON header after its length
         return _open_safetensors(path)
     if start.startswith((b"PK", b"\x80")):  # a zip archive, or the pickle of early versions of torch
-        return _open_state_dict(path)
+        return _open_state_dict(path, may_unpickle)
     if path.suffix == ".safetensors":
         return _open_safetensors(path)
     if path.suffix == ".params":
         return _open_params(path)
-    return _open_state_dict(path)
+    return _open_state_dict(path, may_unpickle)
 
 
 def _open_params(path: Path) -> Source:
@@ -202,7 +202,9 @@ def _open_safetensors(path: Path) -> Source:
     return Source(str(path), shapes, read, "safetensors", file.metadata() or {})
 
 
-def _open_state_dict(path: Path) -> Source:
+def _open_state_dict(path: Path, may_unpickle: bool) -> Source:
+    if not may_unpickle:
+        raise UserError(f"{path} is a pickle, which can run code before torch 2.10")
     if may_be_fetched(path):  # a snapshot names the files of its frozen weights, and could name one of its own
         raise UserError(f"{path} may have come from another host, so it is not unpickled; give a safetensors file")
     try:

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 from torch.testing import assert_close
 
-from tests.conftest import thorough
+from tests.conftest import ROOT, thorough
+from tests.helpers.local_hosts import RESUMED
 from tests.helpers.nat_network import HOSTS, INNER_PORT, NOBODY
 from tests.helpers.netns import PacketCapture
 from tests.helpers.relay_script import ACTIVATION_MARKER, PROMPT, TOKENS, WEIGHT_MARKER, make_model, plain_training
@@ -105,3 +106,16 @@ def test_partial_reduce_finishes_with_a_lower_loss(tmp_path):
     assert model(TOKENS, TOKENS)["loss"] < first_loss - 0.1
     assert "relaunch 2" not in job.launcher.text()
     assert packets.count(WEIGHT_MARKER) == 0
+
+
+@thorough
+def test_a_built_in_script_continues_with_a_relayed_host(tmp_path):
+    emulated = "--emulate 1,2,0.1 --emulate-blocks 12 --pipeline 1f1b --batch-size 12 --microbatches 12 --epochs 1"
+    script = [str(ROOT / "train_resnet.py"), *emulated.split(), "--max-steps", "100000", "--disp-batches", "1"]
+    with three_hosts(tmp_path, script) as job:
+        job.launch()
+        job.join("w1")
+        first_batch = job.launcher.wait_for(r"(?s)relaunch 1: host w1 joined.*?Batch \[(\d+)\]")[1]
+        assert int(first_batch) == int(job.launcher.wait_for(RESUMED)[1]) + 1
+        assert len(job.workers("w1")) == 1
+        assert [job.net.stray_packets(host) for host in HOSTS] == [0, 0, 0]
