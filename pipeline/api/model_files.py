@@ -81,7 +81,8 @@ class ModelFiles:
         if isinstance(model, nn.Module) and hasattr(model, "save_pretrained"):
             try:
                 _write_configs(model, directory)
-                (directory / LAYOUT_FILE).write_text(json.dumps(layout_of(model)))
+                if not learns_prompts(model):  # its adapter holds none of its weights
+                    (directory / LAYOUT_FILE).write_text(json.dumps(layout_of(model)))
             except Exception as error:  # a checkpoint matters more than what is exported from it
                 logger.warning(f"warning: heturun export will write this model's weights alone ({one_line(error)})")
         if self.processing_class not in (None, False):

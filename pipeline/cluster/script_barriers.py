@@ -81,8 +81,12 @@ def wait_for_everyone() -> None:
     """Return when all ranks have called this."""
     for listener in _listeners:
         listener()
+    meet_at(_next_key())
+
+
+def meet_at(key: str) -> None:
+    """Return when all ranks have called this with `key`, which serves only once."""
     me = identify(os.environ, hostname=socket.gethostname())
-    key = _next_key()
     _mark(f"{key}/{me.rank}")
     _wait_for([f"{key}/{rank}" for rank in range(me.size)], "the other ranks")
 

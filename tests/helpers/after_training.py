@@ -231,7 +231,7 @@ def full(script):
     if model.device.type == "cpu":
         pickled = io.BytesIO()
         torch.save(model, pickled)
-        results["pickled"] = logits(torch.load(io.BytesIO(pickled.getvalue()), weights_only=False))
+        results["some: pickled"] = logits(torch.load(io.BytesIO(pickled.getvalue()), weights_only=False))
 
     halve_mlps(model)
     with torch.inference_mode(trainer.args.use_cpu):
@@ -356,8 +356,37 @@ def _staying_split(script):
 
 
 def no_disk(script):
-    with patch("pipeline.models.mapped.store.SPARE_BYTES", script.rank << 60):
+    with (
+        patch("pipeline.models.mapped.store.SPARE_BYTES", script.rank << 60),
+        patch.object(foreign_weights, "IN_MEMORY_BYTES", 0),
+    ):
         _staying_split(script)
+
+
+def small_without_disk(script):
+    model = llama()
+    with patch("pipeline.models.mapped.store.SPARE_BYTES", 1 << 60):
+        script.trainer(model).train()
+    script.results["state"] = state(model)
+
+
+def unexpected_error(script):
+    with patch.object(foreign_weights, "put_weights", side_effect=KeyError("a module's own state")):
+        _staying_split(script)
+
+
+def late_main(script):
+    """The other rank saves, and loads the tokenizer, before the main rank begins."""
+    trainer = script.trainer(llama())
+    trainer.train()
+    trainer.processing_class = trainer_scripts.tokenizer()
+    if script.rank == 0:
+        trainer.accelerator.wait_for_everyone()
+    trainer.save_model()
+    script.results["words"] = len(transformers.AutoTokenizer.from_pretrained(script.folder))
+    script.results["saved"] = reloaded(script.folder)
+    if script.rank != 0:
+        trainer.accelerator.wait_for_everyone()
 
 
 def no_memory(script):

@@ -18,10 +18,11 @@ from tests.integration.test_trainer_jobs import layout_of
 after_training = pytest.importorskip("tests.helpers.after_training")
 
 QUANTISED = ("nf4", "nf4_on_meta", "on_meta")
-STAYING_SPLIT = ("no_disk", "no_memory", "failed_transfer", "stay_split")
+STAYING_SPLIT = ("no_disk", "no_memory", "failed_transfer", "unexpected_error", "stay_split")
 JOBS = {  # name -> the launcher's flags, the script's, the scenarios; `refused` ends a job
     "2x1": ("", "--placement 2x1", ("lora", "full", "no_disk", "stay_split", "refused")),
     "2x1_further": ("", "--placement 2x1", ("gradients", "sft_then_dpo", *QUANTISED, "no_memory", "failed_transfer")),
+    "2x1_hindered": ("", "--placement 2x1", ("late_main", "small_without_disk", "unexpected_error")),
     "unchanged": ("--trainer", "--placement 2x1", ("lora", "full", "gradients", "sft_then_dpo", "nf4", "refused")),
     "prompts": ("--trainer", "--placement 2x1", ("best_prompt",)),
     "2x2": ("", "--placement 2x2", ("lora", "full", "sft_then_dpo", "no_disk")),
@@ -101,7 +102,17 @@ def in_jobs(*scenarios, without=()):
     return lambda test: mark_long(pytest.mark.parametrize(("job", "scenario"), cases)(test))
 
 
-@in_jobs("lora", "full", "gradients", "sft_then_dpo", "best_prompt", *QUANTISED, *STAYING_SPLIT)
+@in_jobs(
+    "lora",
+    "full",
+    "late_main",
+    "small_without_disk",
+    "gradients",
+    "sft_then_dpo",
+    "best_prompt",
+    *QUANTISED,
+    *STAYING_SPLIT,
+)
 def test_the_end_of_a_script_gives_the_results_of_the_stock_class(ranks, stock, scenario):
     assert_as_stock(ranks, stock(scenario))
 
@@ -149,7 +160,12 @@ def test_the_model_stays_split_on_all_ranks_if_one_cannot_or_should_not_have_it(
     if scenario == "stay_split":
         assert not any(rank["notes"]["received"] for rank in ranks)
     else:
-        reason = {"no_disk": "cannot write", "no_memory": "too little memory", "failed_transfer": "gone away"}[scenario]
+        reason = {
+            "no_disk": "cannot write",
+            "no_memory": "too little memory",
+            "failed_transfer": "gone away",
+            "unexpected_error": "KeyError",
+        }[scenario]
         _, done = finished(job)
         assert len(re.findall(f"warning: the model stays split, since .*{reason}", done.stderr)) == 1
 

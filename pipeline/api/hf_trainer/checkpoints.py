@@ -32,6 +32,7 @@ class CheckpointMixin(TrainerBase):
 
     def __init__(self, *more: Any, **named: Any) -> None:
         self._has_trained = False  # whether `train` was called
+        self._saves = 0  # the calls of `_save`
         self._has_ended = False  # whether an earlier attempt has made the last step
         self._snapshots: TrainerSnapshots | None = None  # under --replan
         super().__init__(*more, **named)
@@ -39,27 +40,41 @@ class CheckpointMixin(TrainerBase):
     # --- saving
 
     @override
+    def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
+        """Let every caller wait for the files; earlier versions of transformers call `_save` on the main rank only."""
+        saves_before = self._saves
+        super().save_model(output_dir, _internal_call)
+        is_inherited = type(self)._save is CheckpointMixin._save  # an override may rely on being the only writer
+        if self._saves == saves_before and is_inherited and (self._is_started or self._has_replaced_model):
+            self._save(output_dir)
+
+    @override
     def _save(self, output_dir: str | None = None, state_dict: Any = None) -> None:
         directory = Path(self.args.output_dir if output_dir is None else output_dir)
+        self._saves += 1
         if self._has_replaced_model:
-            return self._running.saving.write_on_main(directory, partial(super()._save, output_dir, state_dict))
+            return self._running.saving.write_files(directory, partial(self._save_as_stock, state_dict))
         if state_dict is not None or not self._is_started:
             return super()._save(output_dir, state_dict)
         path = directory if hasattr(self.model, "save_pretrained") else directory / SAFE_WEIGHTS_NAME
         job = self._running
         if job.state.is_whole:
-            job.saving.export(self.model, path, more_files=partial(self._save_beside_weights, directory))
+            job.saving.export(self.model, path, more_files=self._save_beside_weights)
         else:
             job.export(path, processing_class=False)
             self._follow_main()
-            self._save_beside_weights(directory)
+            if self.args.should_save:
+                self._save_beside_weights(directory)
+
+    def _save_as_stock(self, state_dict: Any, directory: Path) -> None:
+        with patches.AS_PROCESS_ZERO.applied(self.args.distributed_state, process_index=0):
+            super()._save(str(directory), state_dict)
 
     def _save_beside_weights(self, directory: Path) -> None:
-        if self.args.should_save:
-            processor = self.processing_class or getattr(self.data_collator, "tokenizer", None)
-            if processor is not None:
-                processor.save_pretrained(directory)
-            torch.save(self.args, directory / TRAINING_ARGS_NAME)
+        processor = self.processing_class or getattr(self.data_collator, "tokenizer", None)
+        if processor is not None:
+            processor.save_pretrained(directory)
+        torch.save(self.args, directory / TRAINING_ARGS_NAME)
 
     @override
     def _save_checkpoint(self, model: nn.Module, trial: Any) -> None:

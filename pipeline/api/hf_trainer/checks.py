@@ -38,6 +38,7 @@ RELIED_ON = {  # the methods of Trainer that are overridden or called -> their p
     "_prepare_for_training": "...",
     "_run_epoch": "...",
     "_maybe_log_save_evaluate": "...",
+    "save_model": "output_dir _internal_call",
     "_save": "output_dir state_dict",
     "_save_checkpoint": "model trial",
     "_save_optimizer_and_scheduler": "output_dir",

@@ -225,7 +225,7 @@ class ModelMethods:
         if self._depth or not self._loop.is_running:
             return
         if self._state.is_whole:
-            self._state.stop_being_awaited()
+            self._state.wait_at_barrier()
         else:
             with self._call():
                 self._loop.agree("barrier")

@@ -63,6 +63,7 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
 
         def wait_for_everyone() -> None:
             if self._is_started or self._has_replaced_model:  # only some ranks may have replaced it
+                self._running.state.wait_at_barrier()
                 self._running.vote()
             else:
                 self.args.distributed_state.wait_for_everyone()

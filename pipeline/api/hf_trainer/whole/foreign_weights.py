@@ -7,7 +7,8 @@ at the split     frozen values go to mapped files, which take no private memory
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import os
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -25,7 +26,7 @@ from pipeline.core.cgroups import available_memory
 from pipeline.core.io.atomic_write import first_line
 from pipeline.core.io.formatting import human_bytes
 from pipeline.errors import UserError
-from pipeline.models.mapped.store import DIRECTORY_VARIABLE, SMALLEST_BYTES, host_store
+from pipeline.models.mapped.store import DIRECTORY_VARIABLE, SMALLEST_BYTES, host_store, store_directory
 from pipeline.models.mapped.weights import map_in_place
 from pipeline.models.origins import Origin
 from pipeline.models.quantised import Attached, attached_tensors, entry_name, move_attached, quantised_layers, scales_of
@@ -33,6 +34,10 @@ from pipeline.models.replay.released import Released, give_value, release
 from pipeline.models.replay.units import held_tensors, named_state
 from pipeline.models.tensor_subclasses import flattened, is_wrapper, map_inner
 from pipeline.train.saving.gather import gather_weights
+
+IN_MEMORY_BYTES = 256 << 20  # as much may be fetched without a disk, which is enough for most adapters
+
+Store = Callable[[Tensor], Tensor]  # returns a value where it is to be kept
 
 
 class _Offer(NamedTuple):
@@ -62,12 +67,13 @@ class ForeignWeights:
     def keep(self, tensors: Iterable[Tensor], *, with_trained: bool) -> None:
         """Keep the values of tensors that are about to be released. Without disk space, they are fetched later."""
         kept = {id(tensor): tensor for tensor in tensors if with_trained or not tensor.requires_grad}
-        with suppress(OSError):  # if it lasts, `fetch` reports it
-            for attached in attached_tensors(self._model):
-                if id(attached.parameter) in kept and not attached.tensor.is_meta:
+        for attached in attached_tensors(self._model):
+            if id(attached.parameter) in kept and not attached.tensor.is_meta:
+                with suppress(OSError):  # if it lasts, `fetch` reports it
                     self._freed_scales.append((attached, _in_file(attached.tensor)))
-            for tensor in kept.values():
-                if not tensor.is_meta:
+        for tensor in kept.values():
+            if not tensor.is_meta:
+                with suppress(OSError):  # the next one may lie in a file already
                     self._hidden.append((tensor, _in_file(tensor)))
 
     @torch.inference_mode(False)
@@ -115,18 +121,23 @@ class ForeignWeights:
         group = world.pipeline_group()
         if group is None:
             return None
-        owned = self._owned()
-        offers = self._exchange_offers(owned)
+        try:
+            owned, offers = self._exchange_offers()
+        except UserError as error:
+            return str(error)
+
+        # Whatever fails on this rank, it takes part to the end, so that the stages can still save their weights.
         problem = None
         wanted: set[str] = set()
         values: Weights = {}
+        store: Store = _in_file
         if receives:
             try:
                 outdated = self._outdated(offers)
-                _check_room([offer.size for offer in outdated.values()], workers=world.local_size)
-                values = self._read_from_init(outdated)
+                store = _find_room([offer.size for offer in outdated.values()], workers=world.local_size)
+                values = self._read_from_init(outdated, store)
                 wanted = outdated.keys() - values.keys()
-            except (OSError, MemoryError, torch.OutOfMemoryError) as error:
+            except Exception as error:
                 problem = self._describe(error)
 
         barrier(group, world.timeout_s)  # unlike a transfer, it waits for a stage that is still reading
@@ -134,8 +145,8 @@ class ForeignWeights:
             if problem is not None:
                 continue  # the owners go on sending
             try:
-                values[name] = _in_file(tensor)
-            except OSError as error:
+                values[name] = store(tensor)
+            except Exception as error:
                 problem = self._describe(error)
         if problem is not None or not receives:
             return problem
@@ -149,23 +160,33 @@ class ForeignWeights:
                 owned[name] = tensor
         return owned
 
-    def _exchange_offers(self, owned: Weights) -> dict[str, _Offer]:
-        """Return the other stages' offers, by the names of their tensors."""
-        world = self._loop.world
+    def _offers_of(self, owned: Weights) -> dict[str, _Offer]:
         loaded = self._loop.worker.stage.origins.loaded
-        local_offers = {}
+        offers = {}
         for name, checksum in self._checksums.of(owned).items():
             origin = None
             if name in loaded:
                 origin = loaded[name].origin.to_json()
-            local_offers[name] = _Offer(checksum, owned[name].nbytes, origin)
+            offers[name] = _Offer(checksum, owned[name].nbytes, origin)
+        return offers
+
+    def _exchange_offers(self) -> tuple[Weights, dict[str, _Offer]]:
+        """Return this stage's tensors and the others' offers; raises `UserError` on all if one can make none."""
+        world = self._loop.world
+        owned: Weights = {}
+        local_offers: dict[str, _Offer] | UserError
+        try:
+            owned = self._owned()
+            local_offers = self._offers_of(owned)
+        except Exception as error:
+            local_offers = UserError(self._describe(error))
         barrier(world.pipeline_group(), world.timeout_s)
         offers: dict[str, _Offer] = {}
         for stage_offers in gather_values(local_offers, world.pipeline_group()):
             for name, fields in stage_offers.items():
                 if name not in owned:
                     offers.setdefault(name, _Offer(*fields))
-        return offers
+        return owned, offers
 
     def _outdated(self, offers: Mapping[str, _Offer]) -> dict[str, _Offer]:
         """Return the offers whose values this rank does not have."""
@@ -185,7 +206,7 @@ class ForeignWeights:
             return False
         return all(offers[name].checksum == checksum for name, checksum in self._checksums.of(entries).items())
 
-    def _read_from_init(self, offers: Mapping[str, _Offer]) -> Weights:
+    def _read_from_init(self, offers: Mapping[str, _Offer], store: Store) -> Weights:
         """Return the offered frozen weights that this host's --init has unchanged."""
         reader = BaseReader(self._loop.settings.init)
         values: Weights = {}
@@ -196,7 +217,7 @@ class ForeignWeights:
                 by_key, _ = reader.read(name, Origin.from_json(offer.origin), self._loop.world.device)
             except UserError:  # the files are gone or have changed, so the owner sends it
                 continue
-            entries = {entry_name(name, key): _in_file(tensor) for key, tensor in by_key.items()}
+            entries = {entry_name(name, key): store(tensor) for key, tensor in by_key.items()}
             if self._is_as_offered(entries, offers):
                 values |= entries
         return values
@@ -207,10 +228,14 @@ class ForeignWeights:
         local_ids = {id(tensor) for _, tensor in held_tensors(model) if not tensor.is_meta}
         locations = {id(tensor): tensor._location for _, tensor in held_tensors(model) if isinstance(tensor, Released)}
         self.show()
-        put_weights(model, values)
+        problem = None
+        try:
+            put_weights(model, values)
+        except Exception as error:  # as in `fetch`; what it has put must be released again
+            problem = self._describe(error)
         shown = {}
         for name, tensor in held_tensors(model):  # `put_weights` may have filled a buffer that was None
-            if isinstance(tensor, Released) and name in values:  # a counter
+            if isinstance(tensor, Released) and name in values and problem is None:  # a counter
                 give_value(tensor, values[name])
             if id(tensor) not in local_ids and not tensor.is_meta:
                 shown[id(tensor)] = (tensor, locations.get(id(tensor), f"{name} is on another stage"))
@@ -220,16 +245,18 @@ class ForeignWeights:
         missing = next((name for name, tensor in named_state(model) if tensor.is_meta), None)
         self._shown = list(shown.values())
         self.hide()
-        if missing is not None:
-            return f"no stage has {missing} in its state dict"
-        return None
+        if problem is None and missing is not None:
+            problem = f"no stage has {missing} in its state dict"
+        return problem
 
     def _describe(self, error: Exception) -> str:
         world = self._loop.world
         rank = f"rank {world.rank} on {world.host}"
-        if not isinstance(error, OSError):
+        if isinstance(error, MemoryError | torch.OutOfMemoryError):
             return f"{rank} has too little memory ({first_line(error)})"
-        directory = host_store().directory
+        if not isinstance(error, OSError):
+            return f"{rank} has failed with {type(error).__name__} ({first_line(error)})"
+        directory = store_directory(os.environ)
         return f"{rank} cannot write weights to {directory} ({first_line(error)}; {DIRECTORY_VARIABLE} names another)"
 
 
@@ -253,15 +280,24 @@ def _in_file(tensor: Tensor) -> Tensor:
     return host_store().map(tensor.data.cpu())
 
 
-def _check_room(sizes: list[int], *, workers: int) -> None:
-    """Raise `OSError` or `MemoryError` unless a host's `workers` can each receive tensors of these sizes."""
+def _find_room(sizes: list[int], *, workers: int) -> Store:
+    """Return how each of a host's `workers` can store tensors of these sizes; raises `OSError` or `MemoryError`."""
+    store: Store = _in_file
     file_bytes = sum(size for size in sizes if size >= SMALLEST_BYTES)
-    if file_bytes:
-        host_store().check_space(2 * file_bytes)  # the script must still be able to save them on the same disk
-    small_bytes = sum(sizes) - file_bytes
+    try:
+        if file_bytes:
+            host_store().check_space(2 * file_bytes)  # the script must still be able to save them on the same disk
+    except OSError as error:
+        if file_bytes > IN_MEMORY_BYTES:
+            raise
+        host_store().warn_of(error)
+        store = Tensor.cpu
+        file_bytes = 0
+    private_bytes = sum(sizes) - file_bytes
     in_transit_bytes = 2 * max(sizes, default=0)  # one that has been written, and the next
-    needed_bytes = workers * (small_bytes + in_transit_bytes)
+    needed_bytes = workers * (private_bytes + in_transit_bytes)
     available_bytes = available_memory()
     if needed_bytes > available_bytes:
         raise MemoryError(f"{human_bytes(needed_bytes)} are needed, and {human_bytes(available_bytes)} available")
-    np.empty(small_bytes + in_transit_bytes, dtype=np.uint8)  # a limit of the process shows only in an allocation
+    np.empty(private_bytes + in_transit_bytes, dtype=np.uint8)  # only an allocation shows the process's limits
+    return store

@@ -115,7 +115,7 @@ class Saving:
                 stack.enter_context(patches.SAVING.applied(owner, **{name: method}))
             yield
 
-    def export(self, model: nn.Module, path: Path, *, more_files: Callable[[], None] | None = None) -> None:
+    def export(self, model: nn.Module, path: Path, *, more_files: Callable[[Path], None] | None = None) -> None:
         """Write a model as `Result.export` does.
 
         Args:
@@ -136,13 +136,19 @@ class Saving:
                 export_model(model, {}, target, init=self._settings.init)
             logger.info("exported %s on %s", path, self._world.host)
             if more_files is not None:
-                more_files()
+                with staging_for(directory) as staging:
+                    more_files(Path(staging))
 
         self._save(directory, f"export {path.name}", write, on_every_host=more_files is None)
 
-    def write_on_main(self, directory: Path, write: Callable[[], None]) -> None:
-        """Let the other callers wait for a `write` that does nothing on their own ranks."""
-        self._save(directory, "files of the main rank", write, on_every_host=False)
+    def write_files(self, directory: Path, write_to: Callable[[Path], None]) -> None:
+        """Fill a Trainer's directory, which only the main rank's host needs."""
+
+        def write() -> None:
+            with staging_for(directory) as staging:
+                write_to(Path(staging))
+
+        self._save(directory, "a Trainer's files", write, on_every_host=False)
 
     def save_pretrained(self, model: nn.Module, stock: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         """Stand in for `stock`, which is a model's `save_pretrained`."""

@@ -20,6 +20,7 @@ from pipeline.api.hf_trainer.whole.checksums import Checksums
 from pipeline.api.hf_trainer.whole.foreign_weights import ForeignWeights
 from pipeline.api.loop_job import LoopJob
 from pipeline.cluster.exit_handler import is_secondary
+from pipeline.cluster.script_barriers import meet_at
 from pipeline.core.agreement import Fold
 from pipeline.core.io.atomic_write import first_line
 from pipeline.errors import UserError
@@ -71,6 +72,7 @@ class ModelState:
         self._structure: list[Any] = []  # both as they were when the model last became whole
         self._baseline: dict[str, int] = {}
         self._vote: CallVote
+        self._barriers = 0  # that the script has reached with a whole model
 
     @property
     def is_whole(self) -> bool:
@@ -201,6 +203,15 @@ class ModelState:
         """Tell any stage in `all_stages_call` that this one goes on to something else, which all of them will do."""
         if self.is_whole and not self._loop.is_closed:
             self._vote.end_period()
+
+    def wait_at_barrier(self) -> None:
+        """Wait as long as DDP would for a rank that merges or uploads; a collective would end after --timeout."""
+        if not self.is_whole or self._world.size == 1:
+            return
+        self.stop_being_awaited()
+        if not self._loop.worker.collectives.is_elastic:  # which may have lost a rank
+            self._barriers += 1
+            meet_at(f"whole model/{self.job_token}/{self._barriers}")
 
     def _present_checksums(self) -> dict[str, int]:
         if self._world.num_stages == 1:  # there is no other stage to compare them with
