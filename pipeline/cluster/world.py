@@ -510,7 +510,8 @@ class World:
         """Destroy the process groups at the end of a successful job."""
         if self._spans_job:
             self._leave_store()
-        if self._pipeline_group is not None or self._spans_job:
+        has_groups = self._pipeline_group is not None or self._spans_job
+        if has_groups and dist.is_initialized():  # a script may have destroyed them after a refusal
             dist.destroy_process_group()
         stop_sharing_progress()
         self.store = self._pipeline_group = self._pipeline_store = self._rendezvous = None
