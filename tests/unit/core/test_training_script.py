@@ -42,7 +42,7 @@ def test_renamed_copies_of_released_scripts_are_recognised(release: str, task: s
     if shown.returncode:
         pytest.skip(f"needs the git history with release {release}")
     Path("old.py").write_bytes(shown.stdout)
-    assert find_training_script(["python3", "old.py"], Path()) == (1, Path("old.py"), {task}, True, False)
+    assert find_training_script(["python3", "old.py"], Path()) == TrainingScript(1, Path("old.py"), {task}, True, False)
 
 
 @pytest.mark.parametrize(
