@@ -175,7 +175,8 @@ def test_a_user_file_trains_on_hugging_face_data(where: str, their_directory: Pa
 
 
 def test_no_source_imports_the_top_level_name() -> None:
-    directories = ("heturun", "pipeline", "examples", "bench", "docs")
+    # Examples and benchmarks are users' programs, for which the name means Hugging Face's library.
+    directories = ("heturun", "pipeline", "docs")
     importers = []
     for path in (*ROOT.glob("*.py"), *(path for name in directories for path in (ROOT / name).rglob("*.py"))):
         for node in ast.walk(ast.parse(path.read_bytes())):

@@ -252,8 +252,13 @@ def test_a_backend_that_cannot_work_is_refused_with_a_remedy(backend: str, devic
         resolve_backend(backend, fake_world(device, mpi=False, uses_nccl=False))
 
 
-def fake_world(device: str, *, mpi: bool, uses_nccl: bool) -> Any:
-    return SimpleNamespace(device=torch.device(device), mpi=mpi, uses_nccl=uses_nccl)
+def test_nccl_is_refused_under_the_relay() -> None:
+    with pytest.raises(UserError, match="--backend nccl cannot cross hosts under --relay; leave it out"):
+        resolve_backend("nccl", fake_world("cuda", mpi=False, uses_nccl=False, uses_relay=True))
+
+
+def fake_world(device: str, *, mpi: bool, uses_nccl: bool, uses_relay: bool = False) -> Any:
+    return SimpleNamespace(device=torch.device(device), mpi=mpi, uses_nccl=uses_nccl, uses_relay=uses_relay)
 
 
 # --- host staging of device tensors
