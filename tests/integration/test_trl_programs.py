@@ -21,7 +21,12 @@ from tests.helpers.trainer_scripts import llama, sequences, text, tokenizer
 
 pytest.importorskip("transformers", minversion="5.15")
 pytest.importorskip("trl")
-pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("trl_programs")]
+LIMIT_S = 900  # one launch runs every script
+pytestmark = [
+    pytest.mark.forkable(transformers=True),
+    pytest.mark.xdist_group("trl_programs"),
+    pytest.mark.timeout(LIMIT_S + 60),
+]
 
 TIMES = re.compile(r".*(runtime|per_second)")
 GLOBAL_BATCH = 8
@@ -41,7 +46,7 @@ def run(folder, *command):
     environment = clean_environment(CI="1")  # TRL would send telemetry
     if "trl" in command:  # the helper sets these itself, since they would keep it from being forked
         environment |= {"HF_DATASETS_CACHE": str(folder / "cache"), "HF_HUB_OFFLINE": "1"}
-    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=400)
+    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=LIMIT_S)
 
 
 def launch(folder, *command):
