@@ -6,6 +6,7 @@ A profile is NAME:ARGUMENTS; several are joined with "+":
     random:probability=0.2,seconds=0.05         a pause before that fraction of forwards and backwards
     slow:pipeline=3,factor=5                    a permanent slowdown
     window:host=w1,factor=3,start=30,stop=90    a slowdown between two times, in seconds of training
+    turns:factor=5,lasts=10                     each pipeline in turn is slow for 10 s
     trace:speeds.csv                            speeds over time, from a file (`parse_trace`)
     link:stage=0,bandwidth=100Mbit              a link's bandwidth in each direction
     busy.yml                                    a list of the same, also written as slow: {stage: 1, factor: 2}
@@ -53,6 +54,7 @@ from pipeline.hetero.slowdowns import (
     Slowdowns,
     SlowPeriods,
     Trace,
+    Turns,
     time_scaled,
 )
 
@@ -75,6 +77,7 @@ def parse_profile(text: str, *, read: Read | None = None) -> Slowdowns:
     return Slowdowns(
         pauses=tuple(rule for rule in rules if isinstance(rule, Pause | GcPause)),
         slowdowns=tuple(rule for rule in rules if isinstance(rule, Slow | Trace)),
+        turns=tuple(rule for rule in rules if isinstance(rule, Turns)),
         spells=tuple(rule for rule in rules if isinstance(rule, SlowPeriods)),
         lengths=tuple(rule for rule in rules if isinstance(rule, Lengths)),
         links=tuple(rule for rule in rules if isinstance(rule, Link)),
@@ -284,6 +287,10 @@ def _window(a: _Arguments) -> Slow:
     return Slow(a.selector(), a.number("factor", least=1.0), start_s, stop_s)
 
 
+def _turns(a: _Arguments) -> Turns:
+    return Turns(a.selector(), a.number("factor", least=1.0), a.number("lasts", least=0.001))
+
+
 def _link(a: _Arguments) -> Link:
     return Link(a.selector(), a.rate())
 
@@ -332,6 +339,7 @@ _KINDS: Mapping[str, _RuleKind] = MappingProxyType(
         "random": _RuleKind(_pause, ("probability", "seconds"), "random:probability=0.1,seconds=0.1"),
         "slow": _RuleKind(_slow, ("factor",), "slow:pipeline=3,factor=5", ("start",)),
         "window": _RuleKind(_window, ("factor", "start", "stop"), "window:host=w1,factor=3,start=30,stop=90"),
+        "turns": _RuleKind(_turns, ("factor", "lasts"), "turns:factor=5,lasts=10"),
         "trace": _RuleKind(_no_rule, ("file",), "trace:FILE.csv"),
         "link": _RuleKind(_link, ("bandwidth",), "link:stage=0,bandwidth=100Mbit"),
         "collect": _RuleKind(_collect, ("every", "seconds"), "collect:every=75,seconds=0.15-0.3"),

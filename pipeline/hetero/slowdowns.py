@@ -151,6 +151,20 @@ class Trace:
 
 
 @dataclass(frozen=True)
+class Turns:
+    """A straggler that moves: each pipeline in turn is slow for `lasts_s`, beginning with pipeline 0."""
+
+    selector: Selector
+    slowdown: float
+    lasts_s: float
+    pipelines: int = 1  # set by `Slowdowns.on`
+
+    def factor(self, at_s: float, pipeline: int) -> float:
+        slow_pipeline = (at_s // self.lasts_s) % self.pipelines
+        return self.slowdown if pipeline == slow_pipeline else 1.0
+
+
+@dataclass(frozen=True)
 class SlowPeriods:
     """Random slow periods: each interval of `every_s` has one with this probability, independently per pipeline.
 
@@ -240,7 +254,7 @@ class Preemption:
         return Lifetime(away_s, -self.stays_s * math.log(1.0 - _drawn(*stream)))
 
 
-Rule = Pause | GcPause | Slow | Trace | SlowPeriods | Lengths | Link | Preemption
+Rule = Pause | GcPause | Slow | Trace | Turns | SlowPeriods | Lengths | Link | Preemption
 
 
 def time_scaled(rule: Rule, by: float) -> Rule:
@@ -249,6 +263,8 @@ def time_scaled(rule: Rule, by: float) -> Rule:
         return replace(rule, start_s=rule.start_s / by, stop_s=rule.stop_s / by)
     if isinstance(rule, Trace):
         return replace(rule, times=tuple(time / by for time in rule.times))
+    if isinstance(rule, Turns):
+        return replace(rule, lasts_s=rule.lasts_s / by)
     if isinstance(rule, SlowPeriods):
         return replace(rule, every_s=rule.every_s / by, lasts_s=rule.lasts_s.over(by))
     if isinstance(rule, Link) and rule.spells is not None:
@@ -265,6 +281,7 @@ class Slowdowns:
 
     pauses: tuple[Pause | GcPause, ...] = ()
     slowdowns: tuple[Slow | Trace, ...] = ()
+    turns: tuple[Turns, ...] = ()
     spells: tuple[SlowPeriods, ...] = ()
     lengths: tuple[Lengths, ...] = ()
     links: tuple[Link, ...] = ()
@@ -285,6 +302,7 @@ class Slowdowns:
         return Slowdowns(
             pauses=known(self.pauses),
             slowdowns=known(self.slowdowns),
+            turns=tuple(replace(rule, pipelines=len(last)) for rule in known(self.turns)),
             spells=known(self.spells),
             lengths=known(self.lengths),
             links=known(self.links),
@@ -313,7 +331,11 @@ class Slowdowns:
         """Return the slowdown of an operation that begins at `at_s`."""
         spells = [(i, spell) for i, spell in enumerate(self.spells) if spell.selector.includes(where)]
         random_factor = math.prod(spell.factor(at_s, where.pipeline, self.seed, _SPELLS, i) for i, spell in spells)
-        return random_factor * math.prod(slow.factor(at_s) for slow in self.slowdowns if slow.selector.includes(where))
+        timed_factor = math.prod(slow.factor(at_s) for slow in self.slowdowns if slow.selector.includes(where))
+        turn_factor = math.prod(
+            rule.factor(at_s, where.pipeline) for rule in self.turns if rule.selector.includes(where)
+        )
+        return random_factor * timed_factor * turn_factor
 
     def bandwidth(self, source: Place, to: Place, at_s: float | None = None) -> float | None:
         """Return a link's bytes per second at `at_s`, or its peak without a time; None if it is not limited."""
@@ -340,6 +362,7 @@ class Slowdowns:
         for where in places:
             lifetime, stream = self.lifetime(where, 0), (self.seed, _SPELLS)
             firsts += [] if lifetime is None else [lifetime.stays_s]
+            firsts += [where.pipeline * rule.lasts_s for rule in self.turns if rule.selector.includes(where)]
             spells = enumerate(self.spells)
             firsts += [each.first_s(where.pipeline, *stream, i) for i, each in spells if each.selector.includes(where)]
             links = [
@@ -350,7 +373,9 @@ class Slowdowns:
 
     def stretches(self, where: Place) -> bool:
         """Return whether this worker's operations are ever slowed, and so have to be timed."""
-        return any(rule.selector.includes(where) for rule in (*self.slowdowns, *self.spells, *self.lengths))
+        return any(
+            rule.selector.includes(where) for rule in (*self.slowdowns, *self.turns, *self.spells, *self.lengths)
+        )
 
     def slows(self, where: Place) -> bool:
         """Return whether this worker is ever slowed or paused."""
@@ -369,7 +394,7 @@ def check_places(profile: Slowdowns, places: Sequence[Place]) -> None:
         rows[place.pipeline].append(place)
     pairs = [(a, b) for row in rows.values() for a, b in permutations(row, 2) if a.stage != b.stage]
     profile = profile.on(places, seed=0)
-    slowing = (*profile.pauses, *profile.slowdowns, *profile.spells, *profile.lengths, *profile.leaving)
+    slowing = (*profile.pauses, *profile.slowdowns, *profile.turns, *profile.spells, *profile.lengths, *profile.leaving)
     idle = [rule.selector for rule in slowing if not any(rule.selector.includes(place) for place in places)]
     idle += [link.selector for link in profile.links if not any(link.selector.joins(a, b) for a, b in pairs)]
     if idle:

@@ -98,6 +98,14 @@ def test_a_window_holds_for_ops_that_begin_in_it() -> None:
     assert {at: stretch(text, HERE, now_s=at + 1.0) for at in began} == began
 
 
+def test_each_pipeline_in_turn_is_slow() -> None:
+    places = [Place(pipeline, 0, "w0") for pipeline in range(3)]
+    turns = parse_profile("turns:factor=5,lasts=10").on(places, seed=0)
+    factors = {0.0: [5, 1, 1], 9.9: [5, 1, 1], 10.0: [1, 5, 1], 25.0: [1, 1, 5], 30.0: [5, 1, 1]}
+    assert {at: [turns.factor(place, at) for place in places] for at in factors} == factors
+    assert all(map(turns.stretches, places))
+
+
 def test_a_trace_holds_until_its_next_line() -> None:
     speeds = "time_s,speed\n10,0.5\n20,0.25  # busy\n\n30,1\n"
     began = {0.0: 0.0, 10.0: 1.0, 19.0: 1.0, 20.0: 3.0, 35.0: 0.0}
@@ -166,6 +174,7 @@ def test_example_profiles_fit_two_stages_by_four_pipelines(file: Path) -> None:
         ("slwo:factor=2", "no profile is called 'slwo'; choose from away, collect, flap, lengths, link, random, slow"),
         ("random:probability=2,seconds=1", "probability is 2, not a number from 0 to 1"),
         ("window:factor=2,start=9,stop=3", "it stops at 3 and starts at 9"),
+        ("turns:factor=5,lasts=0", "lasts is 0, not 0.001 or more"),
         ("link:bandwidth=fast", "bandwidth is 'fast', not a rate above 0"),
         ("link:bandwidth=0", "bandwidth is '0', not a rate above 0"),
         ("trace:", "file is missing; expected something like trace:FILE.csv"),
