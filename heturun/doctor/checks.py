@@ -110,6 +110,17 @@ def _each(
     return check
 
 
+def _torch(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
+    """Check that all hosts have one release of torch, and that those of one vendor have one build of it."""
+    versions = [(host.host, host.facts.torch or "none") for host in reached_hosts]
+    releases = {version.partition("+")[0] for _, version in versions}
+    builds = {version for _, version in versions}
+    num_vendors = len({host.facts.rocm is None for host in reached_hosts})
+    if len(releases) > 1 or len(builds) > num_vendors:
+        return [Finding("torch", shared(versions), "install the same on every host")]
+    return [Finding("torch", shared(versions))]
+
+
 def _network(each: ReachedHost) -> str:
     address = each.facts.address
     if address is None:
@@ -144,6 +155,8 @@ def _cuda(reached_hosts: Sequence[ReachedHost]) -> list[Finding]:
     """Check the driver and the compute capabilities against torch's wheel, on the hosts that have GPUs."""
 
     def describe(each: ReachedHost) -> str:
+        if each.facts.rocm is not None:
+            return f"torch for ROCm {each.facts.rocm}"
         capabilities = ", ".join(dict.fromkeys(each.facts.capabilities)) or "unknown"
         driver, cuda = each.facts.driver or "unknown", each.facts.cuda or "none"
         return f"driver {driver}, compute capability {capabilities}, torch for CUDA {cuda}"
@@ -203,7 +216,7 @@ def _memory_remedy(each: ReachedHost) -> str:
 CHECKS: tuple[Callable[[Sequence[ReachedHost]], list[Finding] | Iterator[Finding]], ...] = (
     _same("heturun", lambda facts: facts.version_string, "install the same on every host"),
     _same("python", lambda facts: facts.python, "install the same on every host"),
-    _same("torch", lambda facts: facts.torch or "none", "install the same on every host"),
+    _torch,
     _same(
         "mpirun",
         lambda facts: "none: plain processes are started" if facts.mpirun is None else f"Open MPI {facts.mpirun}",

@@ -14,6 +14,7 @@ from pathlib import Path
 from heturun.agent.main import advertised_address
 from heturun.launch.backends.mpi import find_mpirun
 from pipeline.cluster import nvidia
+from pipeline.cluster.gpus import count_rocm_gpus, installed_torch
 from pipeline.cluster.version_check import version_string
 
 SHARED_MEMORY = "/dev/shm"
@@ -35,6 +36,7 @@ class HostInfo:
         gpus, driver, capabilities: a line per GPU, the NVIDIA driver's version, and the compute capabilities.
         shared_bytes: free space in /dev/shm.
         directory: whether the working directory exists.
+        rocm: the version that torch was built for, if the GPUs are AMD's.
     """
 
     hostname: str
@@ -53,6 +55,7 @@ class HostInfo:
     open_files: int
     shared_bytes: int | None
     directory: bool
+    rocm: str | None = None
 
     @property
     def interface(self) -> str | None:
@@ -61,7 +64,7 @@ class HostInfo:
 
     def wheel_problem(self) -> str:
         """Return why the installed torch cannot use the GPUs and what to install; "" if no reason is known."""
-        if not self.gpus or self.torch is None:
+        if not self.gpus or self.torch is None or self.rocm is not None:
             return ""
         capabilities = list(filter(None, map(nvidia.parse_version, self.capabilities)))
         problem = nvidia.wheel_problem(self.cuda, self.driver, capabilities)
@@ -76,26 +79,33 @@ def look(*, address: str | None, interface: str | None, connected: str, director
         connected: this host's address on the route to the launcher.
         directory: the job's working directory.
     """
-    version, cuda = nvidia.installed_torch()
-    count = nvidia.count_gpus(os.environ)
-    gpus = nvidia.query_gpus(os.environ)[:count] if count else []
-    mpirun, own, why = find_mpirun(), None, None
+    build = installed_torch()
+    amd_count = count_rocm_gpus(os.environ)
+    gpus = []
+    gpu_lines = ["an AMD GPU"] * amd_count
+    if not amd_count and (count := nvidia.count_gpus(os.environ)):
+        gpus = nvidia.query_gpus(os.environ)[:count]
+        gpu_lines = [f"{gpu.name}, {gpu.memory}" for gpu in gpus] or ["a GPU whose driver does not answer"] * count
+    mpirun = find_mpirun()
+    advertised = None
+    why = None
     try:
-        own = advertised_address(address, interface, connected)
+        advertised = advertised_address(address, interface, connected)
     except (OSError, ValueError) as error:
         why = str(error)
     return HostInfo(
         hostname=socket.gethostname(),
         version_string=version_string(),
         python=platform.python_version(),
-        torch=version,
-        cuda=cuda,
+        torch=build.version,
+        cuda=build.cuda,
+        rocm=build.hip if amd_count else None,
         mpirun=None if mpirun is None else mpirun.major,
-        address=own,
+        address=advertised,
         no_address=why,
         networks=_networks(),
         ports=free_ports(),
-        gpus=[f"{gpu.name}, {gpu.memory}" for gpu in gpus] or ["a GPU whose driver does not answer"] * count,
+        gpus=gpu_lines,
         driver=gpus[0].driver if gpus else None,
         capabilities=["{}.{}".format(*gpu.capability) for gpu in gpus if gpu.capability],
         open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1],  # heturun raises the soft limit to this one

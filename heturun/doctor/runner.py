@@ -167,7 +167,7 @@ def check_nccl(
     *,
     env: Mapping[str, str],
 ) -> list[NcclResult]:
-    """Run an NCCL round trip among the GPUs of each host, then among the first GPUs of all hosts that have passed.
+    """Run an NCCL round trip among the GPUs of each host, then among the first GPUs of each vendor's good hosts.
 
     Hosts whose driver or torch is known not to fit their GPUs are left out: another check reports them.
     """
@@ -189,20 +189,26 @@ def check_nccl(
         gpus = len(infos[host].gpus)
         return NcclResult((host,), gpus, run(host, range(gpus), gpus))
 
+    def between_hosts(group: tuple[str, ...]) -> NcclResult:
+        try:
+            port = probes[group[0]].ask("port", within_s=LINK_S)["port"]
+        except ProbeError as error:
+            return NcclResult(group, len(group), f"{group[0]}: {error}")
+        address = str(infos[group[0]].address)
+        meeting = f"tcp://[{address}]:{port}" if ":" in address else f"tcp://{address}:{port}"
+        with ThreadPoolExecutor(len(group)) as pool:  # all ranks must run at once
+            errors = list(pool.map(lambda host: run(host, [group.index(host)], len(group), meeting), group))
+        first = next((f"{host}, {error}" for host, error in zip(group, errors, strict=True) if error), "")
+        return NcclResult(group, len(group), first)
+
     results: list[NcclResult] = list(parallel_map(within_host, infos))
-    passed = tuple(each.hosts[0] for each in results if not each.error and infos[each.hosts[0]].address is not None)
-    if len(passed) < 2:
-        return results
-    try:
-        port = probes[passed[0]].ask("port", within_s=LINK_S)["port"]
-    except ProbeError as error:
-        return [*results, NcclResult(passed, len(passed), f"{passed[0]}: {error}")]
-    address = str(infos[passed[0]].address)
-    meeting = f"tcp://[{address}]:{port}" if ":" in address else f"tcp://{address}:{port}"
-    with ThreadPoolExecutor(len(passed)) as pool:  # all ranks must run at once
-        errors = list(pool.map(lambda host: run(host, [passed.index(host)], len(passed), meeting), passed))
-    first = next((f"{host}, {error}" for host, error in zip(passed, errors, strict=True) if error), "")
-    return [*results, NcclResult(passed, len(passed), first)]
+    passed = [result.hosts[0] for result in results if not result.error and infos[result.hosts[0]].address is not None]
+    nvidia_hosts = tuple(host for host in passed if infos[host].rocm is None)
+    amd_hosts = tuple(host for host in passed if infos[host].rocm is not None)
+    for group in (nvidia_hosts, amd_hosts):
+        if len(group) > 1:
+            results.append(between_hosts(group))
+    return results
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from heturun.agent.main import explain_spawn_error
 from heturun.launch.hosts import is_local_without_dns
 from heturun.launch.process_plan import Process, ProcessPlan, shown
 from pipeline.cluster import nvidia
+from pipeline.cluster.gpus import count_gpus, count_rocm_gpus, installed_torch
 from pipeline.core.config.base import FIT
 from pipeline.core.extra_arguments import ADDED_ARGS, arguments_in
 from pipeline.core.io.formatting import align_columns
@@ -97,10 +98,10 @@ def with_predicted_devices(plan: ProcessPlan, *, local_hosts: Collection[str]) -
 def _local_gpus(plan: ProcessPlan, option: str) -> int:
     """Count the GPUs that workers on this machine see; for `auto`, none if the installed torch cannot use them."""
     environ = {name: value for name, value in {**os.environ, **plan.env}.items() if value is not None}
-    count = nvidia.count_gpus(environ)
-    if not count or option != "auto":
+    count = count_gpus(environ)
+    if not count or option != "auto" or count_rocm_gpus(environ):
         return count
     gpus = nvidia.query_gpus(environ)[: len(plan.processes)]
     capabilities = [gpu.capability for gpu in gpus if gpu.capability]
     driver = gpus[0].driver if gpus else None
-    return 0 if nvidia.wheel_problem(nvidia.installed_torch()[1], driver, capabilities) else count
+    return 0 if nvidia.wheel_problem(installed_torch().cuda, driver, capabilities) else count

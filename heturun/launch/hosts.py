@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from pipeline.cluster.addresses import Address, resolve
-from pipeline.cluster.nvidia import count_gpus
+from pipeline.cluster.gpus import count_gpus
 from pipeline.errors import UserError
 
 LOCAL = "localhost"
@@ -63,7 +63,7 @@ def address_towards(host: str) -> str:
 
 
 def num_gpus(environ: Mapping[str, str], devices: Path = Path("/dev")) -> int:
-    """Count the NVIDIA GPUs visible to this process, without initialising CUDA."""
+    """Count the GPUs visible to this process, without initialising CUDA."""
     return count_gpus(environ, devices)
 
 

@@ -7,7 +7,7 @@
     auto         GPUs if every worker gets its own, else CPUs  as written
 
 Each host decides for its own workers. GPUs that torch cannot use are an error, except that `auto` warns and takes CPUs.
-On a host without NVIDIA GPUs, workers that ask for one run on CPUs after a warning. A worker to which srun has given
+On a host without GPUs, workers that ask for one run on CPUs after a warning. A worker to which srun has given
 a GPU of its own (--gpus-per-task) takes that one, whatever index the layout names.
 """
 
@@ -21,6 +21,7 @@ from typing import Any, cast
 import torch
 
 from pipeline.cluster import nvidia
+from pipeline.cluster.gpus import count_gpus, count_rocm_gpus
 from pipeline.cluster.rank_info import RankInfo
 from pipeline.errors import UserError
 from pipeline.placement import Placement, shape_gpu_index
@@ -45,8 +46,13 @@ def cuda_device_count() -> int:
         return torch.cuda.device_count() if torch.cuda.is_available() else 0
 
 
+def gpu_vendor() -> str:
+    """Return the maker of the GPUs that this build of torch calls `cuda`."""
+    return "NVIDIA" if torch.version.hip is None else "AMD"
+
+
 def cuda_problem(indices: range) -> str:
-    """Return why torch cannot use these GPUs and what to install, or "" if it can or if the host has no NVIDIA GPU."""
+    """Return why torch cannot use these GPUs and what to install, or "" if it can or if the host has no GPU."""
     count, cuda = cuda_device_count(), torch.version.cuda
     if count:
         with warnings.catch_warnings():
@@ -58,6 +64,8 @@ def cuda_problem(indices: range) -> str:
         driver = next((gpu.driver for gpu in nvidia.query_gpus(os.environ)), None)
         problem = nvidia.wheel_problem(cuda, None, capabilities, architectures)
         return f"{problem}; {nvidia.wheel_remedy(driver, capabilities)}"
+    if count_rocm_gpus(os.environ):
+        return f"{_init_error()}; check that rocminfo lists them, and that ROCm {torch.version.hip} supports them"
     if not nvidia.count_gpus(os.environ):
         return ""
     gpus = nvidia.query_gpus(os.environ)
@@ -105,13 +113,13 @@ def choose_device(option: str | None, placement: Placement, me: RankInfo) -> Dev
         return _choose_layout_gpu(option, placement, me)
     if option is not None:
         return _reported(me, info=_layout_line(option, placement))
-    gpus = (nvidia.count_gpus(os.environ) or _quiet_device_count()) if placement.is_shape and me.local_rank == 0 else 0
+    gpus = (count_gpus(os.environ) or _quiet_device_count()) if placement.is_shape and me.local_rank == 0 else 0
     hint = f"{placement.name} runs on CPUs, although {me.host} has {gpus} GPU(s); --device cuda uses them"
     return DeviceChoice(info=hint if gpus else "")
 
 
 def _quiet_device_count() -> int:
-    """Count GPUs through NVML, which leaves CUDA uninitialised, where there are no device files (WSL)."""
+    """Ask torch for GPUs that `count_gpus` cannot see, such as AMD's under WSL2."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         return torch.cuda.device_count()

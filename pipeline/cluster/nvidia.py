@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import re
+import shutil
 import subprocess
 from collections.abc import Collection, Mapping, Sequence
 from itertools import takewhile
@@ -14,6 +14,7 @@ from typing import NamedTuple
 Capability = tuple[int, int]  # compute capability, such as (7, 0) for a V100
 
 NVIDIA_SMI_TIMEOUT_S = 3.0  # it is slow where the persistence daemon does not run
+WSL_NVIDIA_SMI = "/usr/lib/wsl/lib/nvidia-smi"  # not on the PATH of an ssh session
 MIN_DRIVER = {12: 525, 13: 580}  # CUDA major version -> the oldest driver that runs it
 WHEEL_INDEX = "https://download.pytorch.org/whl"
 
@@ -48,14 +49,16 @@ def count_gpus(environ: Mapping[str, str], devices: Path = Path("/dev")) -> int:
     Device files that it may not open do not count: Slurm hides the GPUs of other jobs that way.
     """
     files = [path for path in devices.glob("nvidia*") if path.name.removeprefix("nvidia").isdigit()]
+    if not files and (devices / "dxg").exists():  # WSL2 has this one file for any number of GPUs of any vendor
+        return len(query_gpus(environ))
     present = sum(os.access(path, os.R_OK | os.W_OK) for path in files)
-    visible = _visible_devices(environ)
+    visible = visible_devices(environ)
     return present if visible is None else min(present, len(visible))
 
 
-def _visible_devices(environ: Mapping[str, str]) -> list[str] | None:
-    """Return the entries of CUDA_VISIBLE_DEVICES up to the first invalid one, such as -1; None if it is unset."""
-    text = environ.get("CUDA_VISIBLE_DEVICES")
+def visible_devices(environ: Mapping[str, str], variable: str = "CUDA_VISIBLE_DEVICES") -> list[str] | None:
+    """Return the GPUs that a variable lists, up to the first invalid one, such as -1; None if it is unset."""
+    text = environ.get(variable)
     if text is None:
         return None
     entries = (entry.strip() for entry in text.split(","))
@@ -66,7 +69,7 @@ def query_gpus(environ: Mapping[str, str]) -> list[GpuInfo]:
     """Ask nvidia-smi about the visible GPUs; the list is empty if it is missing or does not answer."""
     fields = "uuid,name,memory.free,memory.total,driver_version"
     rows = _nvidia_smi(f"{fields},compute_cap") or [[*row, ""] for row in _nvidia_smi(fields)]
-    visible = _visible_devices(environ)
+    visible = visible_devices(environ)
     found = []
     for index, (uuid, name, free, total, driver, capability) in enumerate(row for row in rows if len(row) == 6):
         if visible is None or any(entry == str(index) or uuid.startswith(entry) for entry in visible):
@@ -75,22 +78,13 @@ def query_gpus(environ: Mapping[str, str]) -> list[GpuInfo]:
 
 
 def _nvidia_smi(fields: str) -> list[list[str]]:
-    command = ["nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader"]
+    program = shutil.which("nvidia-smi") or WSL_NVIDIA_SMI
+    command = [program, f"--query-gpu={fields}", "--format=csv,noheader"]
     try:
         text = subprocess.run(command, capture_output=True, text=True, timeout=NVIDIA_SMI_TIMEOUT_S, check=True).stdout
     except (OSError, subprocess.SubprocessError):
         return []
     return [[cell.strip() for cell in line.split(",")] for line in text.splitlines()]
-
-
-def installed_torch() -> tuple[str | None, str | None]:
-    """Return the versions of the installed torch and of its CUDA, read from its files: importing it takes seconds."""
-    found = importlib.util.find_spec("torch")
-    if found is None or found.origin is None:
-        return None, None
-    text = Path(found.origin).with_name("version.py").read_text(encoding="utf-8")
-    version, cuda = (re.search(rf"^{name}\b[^=\n]*= '([^']+)'", text, re.M) for name in ("__version__", "cuda"))
-    return (None if version is None else version[1]), (None if cuda is None else cuda[1])
 
 
 def parse_version(text: str | None) -> tuple[int, int] | None:

@@ -30,7 +30,7 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from pipeline.cluster.cpu_limits import available_cores, cgroup_cpu_quota
-from pipeline.cluster.devices import choose_device, cuda_device_count, layout_device
+from pipeline.cluster.devices import choose_device, cuda_device_count, gpu_vendor, layout_device
 from pipeline.cluster.early_device import end_early_selection
 from pipeline.cluster.exit_handler import abort_mpi, control_channel, is_secondary, report_failures
 from pipeline.cluster.json_collectives import broadcast_value, gather_values_at
@@ -128,16 +128,18 @@ class PeerInfo:
     shares_gpu: bool
     cores: tuple[int, ...]  # its CPU affinity
     tunnel: bool = False  # whether its MPI, Gloo and NCCL are bound to a tunnel
+    vendor: str = ""  # of its GPU, if it has one
 
     def to_text(self) -> str:
-        return json.dumps([self.host, self.cuda, self.shares_gpu, self.cores, self.tunnel])
+        return json.dumps([self.host, self.cuda, self.shares_gpu, self.cores, self.tunnel, self.vendor])
 
     @staticmethod
     def of(values: Any, rank: int) -> PeerInfo:
         """Build from the decoded JSON of `to_text`, which is untrusted."""
         try:
-            host, cuda, shares_gpu, cores, tunnel = values
-            return PeerInfo(str(host), bool(cuda), bool(shares_gpu), tuple(int(core) for core in cores), tunnel is True)
+            host, cuda, shares_gpu, cores, tunnel, vendor = values
+            affinity = tuple(int(core) for core in cores)
+            return PeerInfo(str(host), bool(cuda), bool(shares_gpu), affinity, tunnel is True, str(vendor))
         except (TypeError, ValueError):
             raise UntrustedMessage(f"rank {rank} is not a process of this job: it sent {values!r:.60}") from None
 
@@ -186,6 +188,7 @@ class World:
         self.amp_source = "flag"  # or "keyword" or "trainer": where the user sets mixed precision, for remedies
         self.oversubscribed = me.local_size > len(available_cores())  # if so, busy-waiting must be avoided
         self.uses_nccl = False  # whether replicas may all-reduce with NCCL; set by connect()
+        self.mixes_vendors = False  # whether its peers have both NVIDIA and AMD GPUs; set by connect()
         self.uses_relay = False  # whether torch.distributed crosses hosts through the relay; set by connect()
         self._hosts = tuple(worker.device.host for worker in self._workers)
         self.control = control
@@ -354,7 +357,11 @@ class World:
         self.oversubscribed = oversubscribed
         self.uses_relay = is_relayed() and len({peer.host for peer in peers}) > 1
         has_own_gpu = self.device.type == "cuda" and not self.shares_gpu
-        self.uses_nccl = has_own_gpu and not self.uses_relay and dist.is_nccl_available()
+        # Under ROCm, torch's "nccl" is RCCL, which cannot connect to NCCL.
+        self.mixes_vendors = len({peer.vendor for peer in peers if peer.cuda}) > 1
+        if self.mixes_vendors and self.stage == 0 and (self.pipeline == 0 or len(peers) < self.size):
+            logger.info("NCCL cannot join NVIDIA and AMD GPUs, so tensors travel through host memory")
+        self.uses_nccl = has_own_gpu and not self.uses_relay and not self.mixes_vendors and dist.is_nccl_available()
 
     def open_store(self, control: LauncherConnection | None) -> None:
         """Open the job-wide store, unless it is open. All ranks call it; `connect` does so where it is needed."""
@@ -374,7 +381,7 @@ class World:
 
     def _peer_info(self) -> PeerInfo:
         tunnel = bool(os.environ.get(TUNNEL_VARIABLE))
-        return PeerInfo(self.host, self.device.type == "cuda", self.shares_gpu, available_cores(), tunnel)
+        return PeerInfo(self.host, self.device.type == "cuda", self.shares_gpu, available_cores(), tunnel, gpu_vendor())
 
     def _wait_for_all(self, store: Any, ranks: Sequence[int]) -> list[PeerInfo]:
         """Publish this rank's `PeerInfo` and return those of all `ranks`."""

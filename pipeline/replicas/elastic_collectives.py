@@ -123,6 +123,8 @@ def _why_no_nccl(world: World) -> str:
         return f"pipeline {world.pipeline} computes on CPUs"
     if world.identity.threads:
         return "the workers are threads of one process"
+    if world.mixes_vendors:
+        return f"pipeline {world.pipeline} has both NVIDIA and AMD GPUs"
     if world.shares_gpu:
         return f"not every worker of pipeline {world.pipeline} has a GPU of its own"
     return f"the PyTorch of pipeline {world.pipeline} was built without NCCL"

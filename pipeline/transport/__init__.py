@@ -90,6 +90,8 @@ def resolve_backend(backend: str, world: World) -> str:
         raise UserError("--backend nccl needs a GPU for every rank; this layout computes on CPUs: choose mpi or gloo")
     if backend == "nccl" and world.uses_relay:
         raise UserError("--backend nccl cannot cross hosts under --relay; leave it out, or use a WireGuard tunnel")
+    if backend == "nccl" and world.mixes_vendors:
+        raise UserError("--backend nccl cannot join NVIDIA and AMD GPUs; leave it out, or use the GPUs of one vendor")
     if backend == "nccl" and not world.uses_nccl:
         raise UserError("--backend nccl needs a GPU of its own for every rank; choose mpi or gloo")
     if backend == "mpi" and not world.mpi:

@@ -1,6 +1,6 @@
 """The protocol by which the members of a round use NCCL together, or fall back together.
 
-    hello      to every peer: can I use NCCL with you, do I still hold our communicator, what will I send?
+    hello      to every peer: can I use NCCL with you, on whose GPU, do I still hold our communicator, what will I send?
     connect    pairs that lack a communicator build one
     transfer   launched pair by pair in ascending order, which is one order for all; the host polls
     verdict    to every peer: were all my transfers completed?
@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from pipeline.cluster.devices import gpu_vendor
 from pipeline.replicas.nccl.pair import PairCommunicator, PairTransfer
 from pipeline.replicas.p2p.allreduce import Round
 from pipeline.replicas.p2p.communicator import Communicator
@@ -90,12 +91,19 @@ class NcclRound:
         """
         table, keys = self._table, self._keys
         own = {peer: table.problem(keys.values() if all_or_none else [key]) for peer, key in keys.items()}
+        vendor = gpu_vendor()
         messages = {
-            peer: {"problem": own[peer], "held": key in table.held, "content": contents[peer]}
+            peer: {"problem": own[peer], "vendor": vendor, "held": key in table.held, "content": contents[peer]}
             for peer, key in keys.items()
         }
         self._hellos = self._swap_messages(messages, HELLO)
         problems = {peer: own[peer] or hello["problem"] for peer, hello in self._hellos.items()}
+        # In a group of two vendors, every member has a peer of the other one, so all of them find this problem.
+        for peer, hello in self._hellos.items():
+            if not problems[peer] and hello["vendor"] != vendor:
+                problems[peer] = (
+                    f"NCCL cannot join the NVIDIA and AMD GPUs of pipelines {self._p2p.pipeline} and {peer}"
+                )
         return {peer: hello["content"] for peer, hello in self._hellos.items()}, problems
 
     def connect(self, peers: Sequence[int]) -> None:

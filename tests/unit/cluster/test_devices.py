@@ -10,6 +10,7 @@ import torch
 from heturun.commands.run import planned
 from pipeline.cluster import nvidia
 from pipeline.cluster.devices import choose_device, configure_cuda
+from pipeline.cluster.gpus import TorchBuild
 from pipeline.cluster.rank_info import RankInfo
 from pipeline.cluster.world import World
 from pipeline.errors import UserError
@@ -31,7 +32,7 @@ def host(monkeypatch):
         usable = gpus if int(driver[:3]) >= 580 else 0
         monkeypatch.setattr(nvidia, "count_gpus", lambda *_: gpus)
         monkeypatch.setattr(nvidia, "query_gpus", lambda _: [nvidia.GpuInfo("card", "", driver, capability)] * gpus)
-        monkeypatch.setattr(nvidia, "installed_torch", lambda: ("2.14.1", "13.0"))
+        monkeypatch.setattr("heturun.launch.dryrun.installed_torch", lambda: TorchBuild("2.14.1", "13.0"))
         monkeypatch.setattr(torch.version, "cuda", "13.0")
         monkeypatch.setattr(torch.cuda, "is_available", lambda: usable > 0)
         monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)

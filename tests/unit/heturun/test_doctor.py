@@ -154,6 +154,16 @@ def test_nccl_is_tested_within_each_host_and_then_between_those_that_pass() -> N
     assert "2 GPU(s) of w2 failed: not finished" in lines[2].text
 
 
+def test_hosts_of_two_vendors_are_healthy_and_run_nccl_apart() -> None:
+    amd = {"torch": "2.14.0+rocm7.1", "cuda": None, "rocm": "7.1", "driver": None, "capabilities": []}
+    reports = [host("w0"), host("a0", **amd), host("w1"), host("a1", **amd)]
+    probes: Any = {report.node.host: FakeProbe() for report in reports}
+    results = check_nccl(reports, probes, map, env={})
+    assert [result.hosts for result in results[4:]] == [("w0", "w1"), ("a0", "a1")]
+    assert problems(*reports) == []
+    assert [finding.about for finding in problems(*reports, host("w2", torch="2.14.0+cu126"))] == ["torch"]
+
+
 @thorough
 @pytest.mark.integration
 def test_a_real_nccl_rank_that_finds_no_gpu_reports_why() -> None:

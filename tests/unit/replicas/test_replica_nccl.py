@@ -197,6 +197,8 @@ def _fall_back(folder, gpu, cause):
     faulty = os.environ["RANK"] == "2"
     unusable = "it has no GPU" if faulty and cause == "unusable" else ""
     replica = Replica(folder, gpu, unusable=unusable, timeout_s=20.0 if cause == "stuck" else 60.0)
+    if faulty and cause == "vendor":
+        torch.version.hip = "7.1"
     if faulty and cause == "set-up":
 
         def refuse(*_):
@@ -217,12 +219,13 @@ def _fall_back(folder, gpu, cause):
     return replica.reports
 
 
-@thorough(except_cases=["unusable-*", "set-up-*", "error-*"])
+@thorough(except_cases=["unusable-*", "vendor-*", "set-up-*", "error-*"])
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("cause", "gpu", "words"),
     [
         ("unusable", True, "it has no GPU"),
+        ("vendor", True, "cannot join the NVIDIA and AMD GPUs"),
         ("set-up", False, "(Duplicate GPU detected)"),
         ("error", True, "(remote process exited)"),
         ("stuck", False, "(a transfer took over 10 s)"),

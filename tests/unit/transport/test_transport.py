@@ -258,7 +258,9 @@ def test_nccl_is_refused_under_the_relay() -> None:
 
 
 def fake_world(device: str, *, mpi: bool, uses_nccl: bool, uses_relay: bool = False) -> Any:
-    return SimpleNamespace(device=torch.device(device), mpi=mpi, uses_nccl=uses_nccl, uses_relay=uses_relay)
+    return SimpleNamespace(
+        device=torch.device(device), mpi=mpi, uses_nccl=uses_nccl, uses_relay=uses_relay, mixes_vendors=False
+    )
 
 
 # --- host staging of device tensors
