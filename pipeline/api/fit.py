@@ -149,6 +149,7 @@ def _join_and_fit(
             task = make_task(model, data, settings, world, collate=collate, **of_task)
             train = with_sampler(task.training_data, loaded, settings, pipelines=world.num_pipelines)
             task = replace(task, chooses_schedule="pipeline" not in resolved.given)
+            task = replace(task, plan_file=Path(settings.out, "plan.txt"))
             return replace(task, train=train, optimizer=user_optimizer, model_files=files.as_tensors)
 
         result = _fit(model, task_of, decisions, world, processing_class=files.processing_class)
@@ -316,8 +317,6 @@ class _FitHooks(RunHooks):
             self.generation = Generation(self.module, trainer)
         if trainer.world.identity.threads and trainer.world.pipeline == 0:
             self._copies.append(trainer.stage)
-        if not self._one_process and max(trainer.world.placement.depths) > 1 and self.module is not None:
-            logger.info("each rank keeps only its stage of the model; result.export() writes all weights")
 
     def keep_progress(self) -> None:
         """After an interruption, give the module what workers that are threads have trained so far."""
@@ -347,3 +346,5 @@ class _FitHooks(RunHooks):
         elif trainer.world.pipeline == trainer.replicas.writer_pipeline:
             self.own.update(stage_weights(trainer.stage))
             self.all = self.own
+        if not self._one_process and max(trainer.world.placement.depths) > 1 and self.module is not None:
+            logger.info("each rank keeps only its stage of the model; result.export() writes all weights")

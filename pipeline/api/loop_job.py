@@ -171,7 +171,9 @@ class LoopJob:
         if self._stored is None:
             self._stored = prepare_for_trials(self.model, self.settings)
 
-    def start(self, prepared: UserData, *, loss: Loss | None, evaluation: Evaluation) -> None:
+    def start(
+        self, prepared: UserData, *, loss: Loss | None, evaluation: Evaluation, plan_file: Path | None = None
+    ) -> None:
         """Cut the model on the example of `prepared`, connect the ranks, and load the state to start from."""
         check_may_run_again(self.settings, self.world)
         while _abandoned:
@@ -195,6 +197,7 @@ class LoopJob:
             check=self._check,
             evaluation=evaluation,
             files=self.files,
+            plan_file=plan_file,
             decisions=decisions,
             world=self.world,
         )

@@ -76,6 +76,7 @@ class LoopRank:
         check: bool,
         evaluation: Evaluation,
         files: ModelFiles,
+        plan_file: Path | None,
         decisions: Decisions,
         world: World,
     ) -> None:
@@ -97,7 +98,7 @@ class LoopRank:
         criterion = WeightedMean(self.cut.recipe.plan.metrics)
         task = Task(model=self.cut, criterion=criterion, train=None, val=None, optimizer=optimizer)
         task = replace(task, evaluation=evaluation, model_files=files.as_tensors, own_batch_size=data.own_batch_size)
-        task = replace(task, has_count=data.count is not None)
+        task = replace(task, has_count=data.count is not None, plan_file=plan_file)
         if settings.dry_run or settings.measure:
             train(decisions, task, world)
             raise SystemExit(0)

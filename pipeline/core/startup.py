@@ -37,10 +37,18 @@ def resume_gc() -> None:
 
 
 @contextmanager
-def startup_phase(name: str) -> Iterator[None]:
-    """Log a phase, named as in "tracing the model". If it stalls, the other ranks' timeout messages name it."""
-    logger.info(name)
-    started, token = perf_counter(), _phase.set(name)
+def startup_phase(name: str, *, quiet: bool = False) -> Iterator[None]:
+    """Log a phase, named as in "tracing the model". If it stalls, the other ranks' timeout messages name it.
+
+    Args:
+        quiet: log it only at the debug level, since it is brief or has been logged before.
+    """
+    if quiet:
+        logger.debug(name)
+    else:
+        logger.info(name)
+    started = perf_counter()
+    token = _phase.set(name)
     report_progress()
     try:
         yield

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import chain
+from pathlib import Path
 from typing import Any, Protocol
 
 import torch
@@ -131,6 +132,7 @@ class Task:
         own_batch_size: the samples in the first of a loop's own batches, which --batch-size does not describe.
         needs_single_samples: whether the samples differ in shape, so that a micro-batch can hold only one.
         has_count: whether the loss is known to be a mean over counted items, such as tokens.
+        plan_file: where a user's own program writes the tables of its blocks and stages.
     """
 
     model: LayeredModel
@@ -149,6 +151,7 @@ class Task:
     own_batch_size: int | None = None
     needs_single_samples: bool = False
     has_count: bool = False
+    plan_file: Path | None = None
 
     @property
     def training_data(self) -> Split:

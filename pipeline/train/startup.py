@@ -20,6 +20,7 @@ from pipeline.cluster.devices import configure_cuda
 from pipeline.cluster.malloc_tuning import give_back_freed_memory, keep_freed_memory, keep_large_blocks
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
+from pipeline.core.config.base import FIT
 from pipeline.core.log import get_logger, logging_rank, set_log_level
 from pipeline.core.resume_rule import Resume, resume_without_snapshot
 from pipeline.core.sections import format_partitions
@@ -69,6 +70,7 @@ from pipeline.train.profiling.profile_cache import ProfileCache
 from pipeline.train.run_hooks import RunHooks
 from pipeline.train.saving.checkpoint_manager import broadcast_resume_state
 from pipeline.train.saving.user_optimizer import check_synchroniser
+from pipeline.train.start_report import report_devices
 from pipeline.transport import Edge, choose_transport, device_waiter, needs_launch_order
 from pipeline.transport.compressed import CompressedTransport
 from pipeline.transport.device_wait import DeviceWaiter
@@ -195,6 +197,9 @@ def plan_and_check(
     resume = broadcast_resume_state(settings, collectives, task=task if trains else None, fingerprint=fingerprint)
     memory = MemoryModel(task, world)
     plan, task, profile = _decide_plan(decisions, task, world, memory, collectives, resume=resume, trains=trains)
+    is_users_program = settings.task == FIT
+    if not is_users_program:
+        _log_tables(profile)
     if trains:
         rank_zero_logger.info(describe_run(plan, world))
         _log_muon(settings, task)
@@ -204,6 +209,8 @@ def plan_and_check(
     warn_of_emulated_bfloat16(task, settings.amp, world, collectives)
     if trains and not collectives.is_elastic:  # all wait for the slowest device, so name it even if nothing is balanced
         profile.devices.gather(collectives)
+    if trains and is_users_program:
+        report_devices(plan, memory, collectives, profile=profile, heading=describe_run(plan, world))
     check_same_data(task, collectives)
     check_stages(plan, task, collectives)
     if trains:
@@ -227,6 +234,7 @@ def dry_run(decisions: Decisions, task: Task, world: World) -> None:
     memory = MemoryModel(task, world, elsewhere=elsewhere)
     plan, task, profile = _decide_plan(decisions, task, world, memory, None, elsewhere=elsewhere)
     logger.info(describe_run(plan, world))
+    _log_tables(profile)
     _log_muon(settings, task)
     check_stages(plan, task, None)
     log_memory_estimate(plan, memory, profile=profile, elsewhere=elsewhere)
@@ -292,6 +300,11 @@ def _decide_plan(
         unequal=partitions,
     )
     return with_launch_order(plan, needs_launch_order(settings.backend, world)), task, profile
+
+
+def _log_tables(profile: ProfileCache) -> None:
+    for table in profile.tables:
+        rank_zero_logger.info(table)
 
 
 def _log_muon(settings: Settings, task: Task) -> None:

@@ -17,7 +17,7 @@ UPDATES = 4
 
 
 def train_rank(options, directory):
-    """Train, and return the host waits between the first update and the last."""
+    """Train, and return the host waits between the last `UPDATES` updates; the first of all prints its loss."""
     os.chdir(directory)
     if "activation_compression" in options:  # it applies between hosts
         socket.gethostname = lambda: f"w{os.environ['RANK']}"
@@ -26,7 +26,7 @@ def train_rank(options, directory):
     optimizer, waits = torch.optim.SGD(model.parameters(), 0.1), []
     optimizer.register_step_post_hook(lambda *_: waits.append(simulated_gpu.counters.waits.copy()))
     options = OPTIONS | {"placement": "2x1", "device": "cuda", "tf32": "off", "disp_batches": 1000} | options
-    heturun.fit(model, rows * UPDATES, loss=loss, collate=collate, optimizer=optimizer, epochs=1, **options)
+    heturun.fit(model, rows * (1 + UPDATES), loss=loss, collate=collate, optimizer=optimizer, epochs=1, **options)
     return dict(waits[-1] - waits[-UPDATES])
 
 

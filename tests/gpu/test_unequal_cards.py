@@ -98,6 +98,12 @@ def test_each_card_gets_layers_in_proportion_to_its_speed(outputs, scenario):
     assert f"blocks per stage {blocks};" in outputs[scenario]
 
 
+def test_the_start_names_each_card_with_its_layers_and_writes_the_tables(outputs, directory):
+    cards = re.findall(r"stage \d on \S+:(cuda:\d) \((\w+) card, .*\): (.*);", outputs["no profile"])
+    assert cards == [("cuda:0", "fast", "0 .. 5"), ("cuda:1", "slow", "6 .. 7")]
+    assert "imbalance" in (directory / "out" / "plan.txt").read_text()
+
+
 def test_speeds_are_measured_and_printed_only_if_the_cards_differ(outputs):
     assert "float32 matrix products: fast card 1, slow card 0.333;" in outputs["no profile"]
     assert "bfloat16 matrix products: fast card 1, slow card 1;" in outputs["nearly equal in bfloat16"]

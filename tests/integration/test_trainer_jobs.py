@@ -165,6 +165,15 @@ def test_a_script_gives_the_results_of_the_stock_class(outcome, stock, scenario)
     assert not outcome.warnings
 
 
+@pytest.mark.xdist_group("trainer_2x1")
+def test_the_start_is_short_and_its_tables_are_in_the_output_directory(finished):
+    out, done = finished("2x1")
+    before_first_step = done.stdout.partition("step 1: loss")[0].splitlines()[:-1]
+    assert len(before_first_step) <= 12, before_first_step
+    assert sum("of weights" in line for line in before_first_step) == 2
+    assert "imbalance" in (out / "causal" / "_plan.txt").read_text()
+
+
 @in_jobs("causal")
 def test_a_job_ends_well_prints_once_and_leaves_the_script_its_flags(finished, job, scenario):
     out, done = finished(job)

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, ClassVar
 from weakref import WeakSet
 
@@ -49,6 +50,8 @@ from pipeline.train.startup import set_up_device
 
 logger = get_logger(__name__, rank_zero_only=True)
 
+PLAN_FILE = "_plan.txt"  # in `output_dir`; it names hosts, and the underscore keeps Trainer from uploading it
+
 
 class TrainerJob:
     """One rank of a Trainer's job. Unless noted, all ranks call each method.
@@ -84,6 +87,7 @@ class TrainerJob:
         settings = given.settings
         self._must_split = options.settings.microbatches is not None  # a count that the launcher gives changes no loss
         self._accumulate = args.gradient_accumulation_steps
+        self._plan_file = Path(args.output_dir, PLAN_FILE)
         self.loop = LoopJob(model, user_optimizer, given, world, files=ModelFiles(model), check=True, close=self.end)
         self.state = ModelState(self.loop)
         self.saving = Saving(world, settings)
@@ -165,7 +169,8 @@ class TrainerJob:
                     "the batches have no row per sample, so they cannot be divided among the pipelines; let the loader "
                     "use the trainer's data_collator, or use one pipeline"
                 )
-            self.loop.start(self._data_of(batch, test.labels, count_items), loss=self.loss, evaluation=Evaluation())
+            data = self._data_of(batch, test.labels, count_items)
+            self.loop.start(data, loss=self.loss, evaluation=Evaluation(), plan_file=self._plan_file)
             if not hasattr(self.model, "generate"):
                 self.loop.started.generation = Generation(self.model, self.loop.worker, for_forward=True)
             self.state.connect()

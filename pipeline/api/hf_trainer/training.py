@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from textwrap import shorten
 from typing import Any, NoReturn
 
 import torch
@@ -15,6 +16,7 @@ import transformers
 from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.utils.memory import clear_device_cache, should_reduce_batch_size
 from torch import Tensor, nn
+from tqdm import tqdm
 from typing_extensions import override
 
 from pipeline.api.hf_trainer import checks, gradients
@@ -33,6 +35,7 @@ from pipeline.errors import UserError
 from pipeline.models.modes import all_modules, are_in_training_mode
 from pipeline.replan.attempt_settings import for_this_attempt
 from pipeline.replan.snapshots import snapshots_for
+from pipeline.report.log_format import metrics_line
 from pipeline.train.loop.session import Vote
 
 logger = get_logger(__name__)
@@ -47,6 +50,7 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         self._batches: list[GlobalBatch] = []  # of the current update
         self._data_of_run = TrainingData(self)
         self._rest_of_step: ExitStack | None = None  # ends when the outermost `training_step` returns
+        self._is_first_loss_due = False
         self.current_gradient_accumulation_steps = 1
         super().__init__(*more, **named)
         self._adapt_accelerator()
@@ -104,7 +108,7 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
             saving_on_signals(settings.grace_s, self._world.control),
             patches.GLOBAL_LOADER.applied(self, get_train_dataloader=get_train_dataloader),
             patches.ONE_OPTIMIZER.applied(self, create_optimizer=lambda *_: self.optimizer),
-            replaced(self, _data_of_run=TrainingData(self), _batches=[]),
+            replaced(self, _data_of_run=TrainingData(self), _batches=[], _is_first_loss_due=True),
             self._guarding_gradients(),
         ):
             result = super().train(self._checkpoint_to_resume(resume_from_checkpoint), *more, **named)
@@ -145,17 +149,48 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         """Leave `auto_find_batch_size` to the choice of micro-batches, since one rank cannot start again alone."""
         if not self.args.auto_find_batch_size:
             return super()._inner_training_loop(batch_size, *more, **named)
-        try:
+        with (
+            self._explaining_lack_of_memory(is_evaluation=False),
             # On a resume this is the checkpoint's size, which the stock class may have reduced.
-            with patches.GLOBAL_LOADER.applied(self.args, per_device_train_batch_size=batch_size):
-                return super()._inner_training_loop(batch_size, *more, **named)
+            patches.GLOBAL_LOADER.applied(self.args, per_device_train_batch_size=batch_size),
+        ):
+            return super()._inner_training_loop(batch_size, *more, **named)
+
+    @override
+    def _evaluate(self, *more: Any, **named: Any) -> Any:
+        with self._explaining_lack_of_memory(is_evaluation=True):
+            return super()._evaluate(*more, **named)
+
+    @contextmanager
+    def _explaining_lack_of_memory(self, *, is_evaluation: bool) -> Iterator[None]:
+        """Turn an error after which `auto_find_batch_size` would start again into a `UserError`."""
+        try:
+            yield
         except RuntimeError as error:
-            if not should_reduce_batch_size(error):
+            if not self.args.auto_find_batch_size or not should_reduce_batch_size(error):
                 raise
+            if is_evaluation:
+                work = f"the evaluation after step {self.state.global_step}"
+                remedy = "lower per_device_eval_batch_size, or set eval_accumulation_steps"
+            else:
+                work = f"step {self.state.global_step + 1}"
+                remedy = self._remedy_for_a_step()
+            cause = shorten(str(error), 120, placeholder=" ...")
             raise UserError(
-                f"auto_find_batch_size: step {self.state.global_step + 1} needs more memory than the first batch "
-                f"suggested ({error!s:.80}); give more --microbatches, which keeps the batch size"
+                f"{work} needs more memory than {self._world.device} of {self._world.host} has free ({cause}), and "
+                f"under heturun auto_find_batch_size does not try again; {remedy}"
             ) from error
+
+    def _remedy_for_a_step(self) -> str:
+        other_ways = "use gradient checkpointing, shorter samples or more stages"
+        present = ""
+        if self._is_started:
+            batch = self._running.loop.batch
+            count = batch.microbatches[self._world.pipeline]
+            if count >= batch.sizes[self._world.pipeline]:
+                return f"a micro-batch has one sample already, so {other_ways}"
+            present = f" than {count}"
+        return f"give more --microbatches{present}, which keeps the batch size, or {other_ways}"
 
     @override
     def _prepare_for_training(self, *more: Any, **named: Any) -> Any:
@@ -221,11 +256,20 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
             is_counted = self.model_accepts_loss_kwargs and num_items_in_batch is not None
             is_scaled = is_counted or self.compute_loss_func is not None
         loss = job.update(Step(self._batches, num_items_in_batch, is_scaled), self._data_of_run)
+        if self._is_first_loss_due:
+            self._is_first_loss_due = False
+            self._print_loss(loss)
         if job.loss.left_out:
             patches.TRAINING_LOG.set(self, log=self._log_without_records)
         if self.args.torch_empty_cache_steps and self.state.global_step % self.args.torch_empty_cache_steps == 0:
             clear_device_cache()
         return loss
+
+    def _print_loss(self, loss: float) -> None:
+        """Print the current step's loss, but not through `log`, which would give it to callbacks and `log_history`."""
+        if self._running.is_main:
+            with tqdm.external_write_mode(nolock=True):  # above Trainer's progress bar
+                logger.info(metrics_line(self.state.global_step + 1, {"loss": loss}))
 
     def _log_without_records(self, logs: dict[str, float], *more: Any, **named: Any) -> None:
         """Stand in for the `log` of a subclass whose records of training are undone; those of evaluations are not."""

@@ -78,7 +78,7 @@ class ChunkedHead:
         elif (difference := why_not_bare(head)) is not None:
             self.obstacle = f"the head {path} {difference}"
         else:
-            with startup_phase("following the logits to the loss"):
+            with startup_phase("following the logits to the loss", quiet=True):
                 found = attempt(partial(_obstacle, model, path, loss, batches, conditions))
             self.obstacle = str(found) if isinstance(found, UserError) else found
         self.path = path if self.obstacle is None else None

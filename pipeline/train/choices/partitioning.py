@@ -155,11 +155,12 @@ def balanced_partition(
     pipeline: int | None = None,
     resume: ResumeState | None = None,
 ) -> tuple[int, ...]:
-    """Balance the stages by --profile, which is written if it is missing, or by a quick measurement; log the table.
+    """Balance the stages by --profile, which is written if it is missing, or by a quick measurement.
 
     A resumed run keeps its checkpoint's partition, on which the results of asynchronous schedules depend.
 
     Args:
+        profile: gets the tables of the blocks and stages.
         pipeline: the one to balance, if each has a partition of its own.
     """
     _write_missing_profile(settings, task, world, profile)
@@ -170,7 +171,7 @@ def balanced_partition(
         return resumed_counts
     costs, counts = balance(settings, memory, profile=profile, pipeline=pipeline)
     heading = "" if pipeline is None else f"the stages{whose}:\n"
-    logger.info(heading + costs.table(counts))
+    profile.tables.append(heading + costs.table(counts))
     return _converted(counts, profile.model, task)
 
 

@@ -17,9 +17,11 @@ from datetime import datetime
 from time import perf_counter
 from typing import Any
 
+from torch import Tensor
 from typing_extensions import override
 
 from pipeline.coordination.rpc.errors import JobOver
+from pipeline.core.config.base import FIT
 from pipeline.core.log import get_logger
 from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas, UserError, attempt
 from pipeline.loading.batch_assignment import BatchAssignment
@@ -59,6 +61,7 @@ class FitLoop(Worker):
         self._supplied: MicrobatchSampler | None = None  # the sampler that the data loaders follow
         self._bytes_logged: Mapping[str, float] = {}  # sent to other replicas, up to the last sync point
         self._segment_start = 0.0
+        self._is_first_loss_due = self.settings.task == FIT  # the scripts keep to SDPipe's lines
         self.monitor = Monitor(self.plan, self.task, self.collectives)
         self.test_output = PredictionOutput(None, None, {})
         super().build()
@@ -183,7 +186,23 @@ class FitLoop(Worker):
             batch_index = assignment.batch_index(batch)
             batches_done = self.segments.batch(batch_index) + 1
             self.batches_left = self.step_schedule.total_batches - batches_done
-            self.log.updated(batches_done, batch_index, self.stage.take_sums(), self.stage.grad_norm)
+            sums = self.stage.take_sums()
+            if self._is_first_loss_due:
+                self._is_first_loss_due = False
+                self._log_first_loss(batches_done, sums)
+            self.log.updated(batches_done, batch_index, sums, self.stage.grad_norm)
+
+    def _log_first_loss(self, batches: int, sums: Mapping[str, Tensor]) -> None:
+        """Print a step's loss without ending the log's window, which callbacks would see. All last stages call it."""
+        totals = {name: float(value) for name, value in sums.items()}
+        scope = ""
+        if not self.collectives.is_elastic:
+            totals = self.collectives.sum_over_pipelines(totals)
+        elif self.world.num_pipelines > 1:  # they need not be at the same step
+            scope = f" in pipeline {self.world.pipeline}"
+        loss = self.task.criterion.means(totals)["loss"]
+        step = self.step_schedule.updates_after(batches)
+        self.log.info(metrics_line(step, {"loss": loss}) + scope)
 
     def on_sync_point(self, segment: int) -> None:
         """Log, validate and checkpoint at the end of a segment, while all replicas have the same weights."""

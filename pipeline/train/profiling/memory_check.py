@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 import torch
 
@@ -38,6 +39,30 @@ logger = get_logger(__name__)
 COLUMNS = ("weights", "versions", "optimiser", "gradients", "activations", "communication")
 SHAPE_ESTIMATE_ERROR = 0.15  # shapes may overestimate by this fraction
 REMEDY = "take more stages, another --partition, more --microbatches, --recompute or a smaller --batch-size"
+
+
+class KnownMemory(NamedTuple):
+    """A worker's bytes of weights, and its estimated peak if the activations have been measured."""
+
+    weights: int
+    peak: int | None
+
+
+def known_memory(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -> list[KnownMemory]:
+    """Return what start-up has found out about each rank's memory; the model is not run."""
+    settings = plan.settings
+    sizes = attempt(lambda: _measured(profile))
+    if not isinstance(sizes, Sizes):
+        sizes = memory.sizes_if_measured(settings)
+    if sizes is None:
+        estimates = _estimate(plan, settings, memory, _weights(memory, settings), GENEROUS)
+        known = [KnownMemory(worker.weights, None) for worker in estimates]
+    else:
+        estimates = _estimate(plan, settings, memory, sizes)
+        known = [KnownMemory(worker.weights, worker.total) for worker in estimates]
+    if plan.unequal:
+        return known
+    return known * plan.pipelines
 
 
 def log_memory_estimate(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, elsewhere: bool = False) -> None:

@@ -121,6 +121,7 @@ class MemoryModel:
             self.devices.append(DeviceMemory(name, local_bytes))
         self._is_gathered = world.size == 1
         self._optimizer: OptimizerMemory | None = None
+        self._has_measured = False
         self.forget_sizes()
 
     def forget_sizes(self) -> None:
@@ -186,6 +187,10 @@ class MemoryModel:
             self._sizes[samples] = None if isinstance(measured, UserError) else measured
         return self._sizes[samples]
 
+    def sizes_if_measured(self, settings: Settings) -> Sizes | None:
+        """Return the result of `sizes` if it is known already."""
+        return self._sizes.get(self.samples(settings))
+
     def _measure(self, samples: int, autocast: torch.dtype | None) -> Sizes | None:
         model = self.task.model
         if not isinstance(model, CutModel):  # a cut model's tape needs values, which fake tensors lack
@@ -201,7 +206,8 @@ class MemoryModel:
             return None
         if self._probe is None:
             self._probe = SizeProbe(blocks, self.world.device, autocast, sample_elements=model.recipe.batches.longest)
-        with startup_phase("measuring the memory of the blocks"):
+        with startup_phase("measuring the memory of the blocks", quiet=self._has_measured):
+            self._has_measured = True
             is_linear = model.recipe.head.path is None  # chunked logits stop growing
             return Sizes(self._probe.sizes(samples, is_linear=is_linear), tied_size(blocks))
 

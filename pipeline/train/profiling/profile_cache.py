@@ -23,6 +23,7 @@ class ProfileCache:
         model: whose blocks the profile has: the task's model, or the same with each level of layers as one block.
         quick: without --profile, the quick measurement once it has been made.
         devices: those of the other ranks, which may differ from this one.
+        tables: the costs of the blocks and stages as text, for each partition that this rank has balanced.
     """
 
     def __init__(self, settings: Settings, task: Task, device: torch.device) -> None:
@@ -34,6 +35,7 @@ class ProfileCache:
         self._profile: Profile | None = None
         self.quick: Profile | None = None
         self.devices = DeviceSurvey(task.model, settings.amp)
+        self.tables: list[str] = []
 
     def costs(self) -> tuple[BlockCost, ...] | None:
         """Return the cost of every block, or None if the file is missing or has whole levels; raises as `read`."""

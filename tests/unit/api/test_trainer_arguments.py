@@ -1,4 +1,4 @@
-"""`auto_find_batch_size`, `split_batches`, and the warning for untested versions."""
+"""`auto_find_batch_size`, `split_batches`, `logging_steps`, and the warning for untested versions."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.15")
 
 from pipeline.api.hf_trainer import checks
+from tests.helpers.log_capture import logged_lines
 from tests.helpers.unchanged_program import arguments, llama, rows
 
 
@@ -47,6 +48,40 @@ def test_a_resume_keeps_the_batch_size_that_the_stock_class_has_found():
 def test_no_rank_starts_again_alone_when_it_runs_out_of_memory():
     with pytest.raises(UserError, match=r"step 1 needs more memory .* give more --microbatches"):
         finding_trainer(heturun.Trainer).train()
+
+
+@pytest.mark.parametrize(
+    ("batch_size", "in_training", "message"),
+    [
+        (4, True, r"^step 2 needs more memory than cpu .* give more --microbatches than 1,"),
+        (1, True, r"^step 2 needs .* has one sample already, so use gradient checkpointing"),
+        (4, False, r"^the evaluation after step 1 needs .* lower per_device_eval_batch_size"),
+    ],
+)
+def test_a_layer_that_runs_out_of_memory_gets_a_remedy_that_applies(batch_size, in_training, message):
+    args = arguments("out", batch_size, auto_find_batch_size=True, eval_strategy="steps")
+    trainer = heturun.Trainer(llama(), args, train_dataset=rows(24), eval_dataset=rows(4))
+
+    def allocate_too_much(layer, _):
+        if trainer.state.global_step == 1 and layer.training == in_training:
+            torch.empty(2**60, dtype=torch.uint8)
+
+    trainer.model.model.norm.register_forward_pre_hook(allocate_too_much)
+    with pytest.raises(UserError, match=message):
+        trainer.train()
+
+
+def test_the_first_loss_is_printed_without_being_logged():
+    def history_of(kind, logging_steps):
+        args = arguments("out", 4, gradient_accumulation_steps=2, logging_steps=logging_steps)
+        trainer = kind(llama(), args, train_dataset=rows(24))
+        trainer.train()
+        return {entry["step"]: entry["loss"] for entry in trainer.state.log_history if "loss" in entry}
+
+    with logged_lines() as lines:
+        assert history_of(heturun.Trainer, 3) == pytest.approx(history_of(transformers.Trainer, 3))
+    printed = [float(line.removeprefix("step 1: loss ")) for line in lines if line.startswith("step ")]
+    assert printed == pytest.approx([history_of(transformers.Trainer, 1)[1]], rel=1e-4)
 
 
 def test_split_batches_divides_the_batch_among_the_pipelines():

@@ -1,0 +1,142 @@
+"""What a run says of its devices and its partition before the first step.
+
+The scripts and dry runs print the tables behind a balanced partition. A user's own program prints a line per stage, and
+the tables go to a file. Nothing is measured for these lines, which would delay the first step.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from pipeline.core.io.atomic_write import atomic_replace
+from pipeline.core.io.formatting import human_bytes
+from pipeline.core.log import get_logger
+from pipeline.errors import Fenced, UserError
+from pipeline.models.partition import stage_ranges
+from pipeline.replicas.collectives import Collectives
+from pipeline.train.plan import RunPlan
+from pipeline.train.profiling.device_survey import RankDevice, rank_device
+from pipeline.train.profiling.memory_check import KnownMemory, known_memory
+from pipeline.train.profiling.memory_model import MemoryModel
+from pipeline.train.profiling.profile_cache import ProfileCache
+
+logger = get_logger(__name__)
+
+
+class WorkerSummary(NamedTuple):
+    """A worker's place in its pipeline, its device, and what it holds there."""
+
+    stage: int
+    device: RankDevice
+    layers: str
+    memory: KnownMemory
+
+
+def report_devices(
+    plan: RunPlan, memory: MemoryModel, collectives: Collectives, *, profile: ProfileCache, heading: str
+) -> None:
+    """Log each device with its layers and memory, and write the tables under `heading`. All ranks call it."""
+    devices = _gather_devices(collectives)
+    if not devices:
+        return
+    block_names = [block.name for block in memory.task.model.blocks]
+    memory_by_rank = known_memory(plan, memory, profile=profile)
+    workers = []
+    for rank, device in devices.items():
+        place = collectives.world.places[rank]
+        ranges = stage_ranges(plan.partitions[place.pipeline])
+        held_stages = plan.spec_of(place.pipeline).stages_of(place.stage).values()
+        layers = describe_layers(block_names, [ranges[stage] for stage in held_stages])
+        workers.append(WorkerSummary(place.stage, device, layers, memory_by_rank[rank]))
+    lines = device_lines(workers)
+    for line in lines:
+        logger.info(line)
+
+    path = memory.task.plan_file
+    if profile.tables and path is not None:
+        _write_tables(path, [heading, "\n".join(lines), *profile.tables])
+
+
+def _gather_devices(collectives: Collectives) -> dict[int, RankDevice]:
+    """Return the live ranks' devices on the lowest of them, and {} on the others."""
+    if collectives.joined_late:
+        return {}
+    world = collectives.world
+    rows = None
+    with suppress(Fenced):  # a pipeline that was declared lost finds out again in the training loop
+        rows = collectives.gather_to_zero([world.rank, *rank_device(world, world.device)])
+    return {rank: RankDevice(*values) for rank, *values in rows or ()}
+
+
+def describe_layers(names: Sequence[str], ranges: Iterable[tuple[int, int]]) -> str:
+    """Name the blocks in these ascending ranges, without the path that all `names` begin with.
+
+    >>> describe_layers(["model.embed", "model.h.0", "model.h.1", "model.head"], [(0, 2), (3, 4)])
+    'embed .. h.0, head'
+    """
+    joined: list[tuple[int, int]] = []
+    for start, stop in ranges:
+        if joined and joined[-1][1] == start:  # as at the bottom of a V
+            joined[-1] = (joined[-1][0], stop)
+        else:
+            joined.append((start, stop))
+    if joined == [(0, len(names))]:
+        return "the whole model"
+
+    short_names = _without_common_path(names)
+    spans = []
+    for start, stop in joined:
+        span = short_names[start]
+        if stop - start > 1:
+            span += f" .. {short_names[stop - 1]}"
+        spans.append(span)
+    return ", ".join(spans)
+
+
+def _without_common_path(names: Sequence[str]) -> list[str]:
+    """Drop wrappers such as peft's "base_model.model", but not the name before a layer's number."""
+    paths = [name.split(".") for name in names]
+    while all(len(path) > 1 and path[0] == paths[0][0] and not path[1].isdigit() for path in paths):
+        paths = [path[1:] for path in paths]
+    return [".".join(path) for path in paths]
+
+
+def device_lines(workers: Iterable[WorkerSummary]) -> list[str]:
+    """Return a line for each worker; replicas that hold the same on the same kind of device share one."""
+    places_by_line = defaultdict[tuple[int, str], Counter[str]](Counter)
+    for worker in workers:
+        device = worker.device
+        place = f"{device.host}:cpu"
+        kind = human_bytes(device.memory_bytes, binary=True)
+        if device.gpu is not None:
+            place = f"{device.host}:cuda:{device.gpu}"
+            kind = f"{device.name}, {kind}"
+        description = f"({kind}): {worker.layers}; {_describe_memory(worker.memory)}"
+        places_by_line[worker.stage, description][place] += 1
+
+    lines = []
+    for (stage, description), places in places_by_line.items():
+        names = [place if count == 1 else f"{count} x {place}" for place, count in places.items()]
+        lines.append(f"stage {stage} on {', '.join(names)} {description}")
+    return lines
+
+
+def _describe_memory(memory: KnownMemory) -> str:
+    text = f"{human_bytes(memory.weights, binary=True)} of weights"
+    if memory.peak is not None:
+        text += f", about {human_bytes(memory.peak, binary=True)} in training"
+    return text
+
+
+def _write_tables(path: Path, paragraphs: Sequence[str]) -> None:
+    try:
+        with atomic_replace(str(path), path) as temporary:
+            temporary.write_text("\n\n".join(paragraphs) + "\n", encoding="utf-8")
+    except UserError as error:  # training does not need the file
+        logger.warning(f"warning: {error}; --dry-run prints its tables")
+    else:
+        logger.info(f"the tables of blocks and stages are in {path}; --dry-run prints them with a memory estimate")
