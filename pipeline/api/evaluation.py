@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from pipeline.datasets.base import Split
 from pipeline.datasets.user_batches import EXAMPLE_SAMPLES, BatchSource, UserData
 from pipeline.errors import UserError
+from pipeline.loading.columns import text_labels_remedy
 from pipeline.models.replay.batch import BatchFormat, Loss, default_loss, loss_and_metrics
 from pipeline.models.replay.outputs import Labels, stand_in_loss
 from pipeline.models.replay.run import run_trial
@@ -141,6 +142,8 @@ def validation_split(data: UserData, source: BatchSource, given: Evaluation, *, 
     has_metrics = given.compute_metrics is not None
     needs_labels = has_metrics or data.count is not None
     if labels.names and needs_labels and labels.are_missing(first_batch(source)):
+        if not {"label", *labels.names}.isdisjoint(source.text_columns):
+            remedy = text_labels_remedy(source.text_columns)
         raise UserError(f"{called} has no {' and '.join(labels.names)}; {remedy}")
     if has_metrics:
         return output_split(data, source, given.label_names)

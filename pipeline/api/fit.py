@@ -97,6 +97,7 @@ def fit(
         collate: list of samples -> batch.
         sampler: the indices of an epoch, for all pipelines together; it is iterated once per epoch.
         processing_class: the tokenizer or processor for exports and checkpoints; by default that of `collate`.
+            Without `collate`, it also pads encoded texts and their labels.
         optimizer: a torch optimiser on the model's parameters, or a value of `--optimizer`; by default AdamW.
         scheduler: a torch scheduler of that optimiser.
         init: the weights to start from: safetensors, a `save_pretrained` directory or a name on the Hugging Face Hub.
@@ -146,7 +147,9 @@ def _join_and_fit(
         logger.info(describe_batch(model, settings, world))
 
         def task_of() -> Task:
-            task = make_task(model, data, settings, world, collate=collate, **of_task)
+            task = make_task(
+                model, data, settings, world, collate=collate, processing_class=processing_class, **of_task
+            )
             train = with_sampler(task.training_data, loaded, settings, pipelines=world.num_pipelines)
             task = replace(task, chooses_schedule="pipeline" not in resolved.given)
             task = replace(task, plan_file=Path(settings.out, "plan.txt"))

@@ -57,6 +57,7 @@ class LoopInputs:
         self._loss = loss
         self._count = count
         self._collate = collate
+        self._processing_class = job.files.processing_class
         self._example = example
         self._conditions = trial_conditions(job.settings, job.world)
         self._data: dict[str, LoopData] = {}  # the latest for each purpose
@@ -76,7 +77,10 @@ class LoopInputs:
         if key in self._data and self._data[key].is_for(data, collate):
             return self._data[key]
         self._job.files.note_collator(collate)
-        collator = Collator(collate, self._job.model if self._loss is None else None, self.evaluation.label_names)
+        model_with_loss = self._job.model if self._loss is None else None
+        collator = Collator(
+            collate, model_with_loss, self.evaluation.label_names, processing_class=self._processing_class
+        )
         source = BatchSource(data, collator, seed=self._job.settings.seed, split=split)
         if not len(source):
             raise UserError(f"pipe.{action} was given no samples; give a data set that has some")
@@ -143,6 +147,7 @@ class LoopInputs:
             loss=self._loss,
             count=self._count,
             collate=collate,
+            processing_class=self._processing_class,
             label_names=self.evaluation.label_names,
             seed=self._job.settings.seed,
             microbatch_size=self._job.settings.batch_size,

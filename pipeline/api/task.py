@@ -43,6 +43,7 @@ def make_task(
     loss: Any = None,
     count: Count | None = None,
     collate: Collate | None = None,
+    processing_class: Any = None,
     example: Any = None,
     check: bool = True,
 ) -> Task:
@@ -80,7 +81,9 @@ def make_task(
         loss=loss,
         count=count,
         collate=collate,
+        processing_class=processing_class,
         label_names=evaluation.label_names,
+        is_final=True,
         seed=settings.seed,
         microbatch_size=math.ceil(settings.batch_size / settings.num_microbatches),
         example=model.recipe.batches if isinstance(model, CutModel) else example,

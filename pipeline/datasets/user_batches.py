@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 from torch.utils.data import DataLoader, TensorDataset, get_worker_info
 
 from pipeline.core.log import get_logger
@@ -26,16 +27,19 @@ from pipeline.datasets.base import Split, epoch_and_index
 from pipeline.datasets.user_dataset import REPEATED_SAMPLES, KeptHalves, same_values
 from pipeline.errors import UserError
 from pipeline.loading.collate import Collate, Collator
+from pipeline.loading.columns import text_labels_remedy
 from pipeline.loading.counting import Count, checked_count, choose_count, log_if_guessed
 from pipeline.loading.loader import Batch, Key
 from pipeline.loading.read_retry import read_sample
-from pipeline.loading.seeding import TRAIN, VALIDATION, generator_lock, seeded_for_sample
+from pipeline.loading.seeding import TRAIN, VALIDATION, generator_lock, seeded_for_loading, seeded_for_sample
 from pipeline.loading.streams import StreamReader, is_stream, validation_samples
 from pipeline.loading.user_sampler import held_out_samples, unwrap_loader
-from pipeline.models.replay.batch import BatchFormat, Loss, check_loss
-from pipeline.models.replay.trial import ON_CPU, Conditions
+from pipeline.models.replay.batch import BatchFormat, Loss, NoLoss, check_loss, default_loss
+from pipeline.models.replay.outputs import Labels
+from pipeline.models.replay.run import run_trial
+from pipeline.models.replay.trial import ON_CPU, Conditions, trial_of
 
-logger = get_logger(__name__)
+logger = get_logger(__name__, rank_zero_only=True)
 
 Keys = Sequence[tuple[int, int]]  # (epoch, index) of each sample
 EXAMPLE_SAMPLES = 2
@@ -67,6 +71,17 @@ class BatchSource:
 
     def __len__(self) -> int:
         return len(self._data)
+
+    @property
+    def text_columns(self) -> Sequence[str]:
+        """Those that have been left out of its batches so far, or of those of a source that is `like` it."""
+        return self._collator.text_columns
+
+    def without_padding(self) -> BatchSource:
+        """Return this source, but refusing to put samples of different lengths in one batch."""
+        twin = copy.copy(self)
+        twin._collator = self._collator.without_padding()
+        return twin
 
     def like(self, data: Any, name: str) -> BatchSource:
         """Return a source of other data to evaluate, collated in the same way; errors call them `name`."""
@@ -116,6 +131,11 @@ def _as_dataset(data: Any, name: str) -> Any:
         if len({len(each) for each in data}) > 1:
             raise UserError(f"{name} has tensors of {[len(each) for each in data]} rows; give each one row per sample")
         return TensorDataset(*data)
+    if hasattr(data, "iloc") and hasattr(data, "columns") and 0 not in data.columns:
+        raise UserError(
+            f"{name} is a pandas DataFrame, which is indexed by column and not by sample; give "
+            f"{name}.to_dict('records'), or datasets.Dataset.from_pandas({name})"
+        )
     if isinstance(data, str | bytes) or not (is_stream(data) or hasattr(data, "__len__")):
         raise UserError(f"{name} is {data!r:.60}; give a list of samples, or a map-style or iterable data set")
     return data
@@ -212,7 +232,9 @@ def prepare_data(
     loss: Loss | None = None,
     count: Count | None = None,
     collate: Collate | None = None,
+    processing_class: Any = None,
     label_names: Sequence[str] | None = None,
+    is_final: bool = False,
     seed: int = 0,
     microbatch_size: int = EXAMPLE_SAMPLES,
     example: Any = None,
@@ -222,6 +244,7 @@ def prepare_data(
 
     Args:
         held_out: the data sets to evaluate, by what errors call them; None stands for no data set.
+        is_final: as for `Collator`.
         microbatch_size: the most samples in a micro-batch. Single samples need not have one shape.
         example: a batch in place of that of the first samples, or the `BatchFormat` of a model that is cut already.
         conditions: of the trial forward that shows which labels the model counts.
@@ -230,7 +253,8 @@ def prepare_data(
         UserError: the data are empty, cannot be collated, or have nothing to count; or `loss` takes other arguments.
     """
     check_loss(loss)
-    collator = Collator(collate, model if loss is None else None, label_names)
+    model_with_loss = model if loss is None else None
+    collator = Collator(collate, model_with_loss, label_names, processing_class=processing_class, is_final=is_final)
     train = BatchSource(data, collator, seed=seed)
     others = {name: train.like(each, name) for name, each in (held_out or {}).items() if each is not None}
     for name, source in {"data": train, **others}.items():
@@ -240,6 +264,8 @@ def prepare_data(
     if collate is None:
         try:
             for source in (train, *others.values()):
+                if microbatch_size == 1:  # unequal samples then stay single, which needs no padding
+                    source = source.without_padding()
                 source.batch(source.probed_keys())
         except UserError:
             if microbatch_size > 1:
@@ -260,7 +286,29 @@ def prepare_data(
     kept = [(key, train.sample(key)) for key in keys] if train.stream else []
     batches = batches.with_samples(partial(_real_batch, train, count, kept), train.singles)
     flat = batches.flatten(first)  # raises if the data do not match the example
+    if train.text_columns:
+        if is_final and loss is None:
+            _check_labels_remain(model, first, train.text_columns, conditions)
+        logger.info(f"text columns are left out: {', '.join(train.text_columns)}")
     return UserData(train, others, batches, count, None if count is None else flat, needs_single_samples=samples == 1)
+
+
+def _check_labels_remain(model: nn.Module, batch: Any, text_columns: Sequence[str], conditions: Conditions) -> None:
+    """Raise `UserError` if a batch has no labels left, and a trial shows that the model needs some."""
+    if not isinstance(batch, Mapping) or Labels(batch).names:
+        return
+    if any(map(is_lazy, model.parameters())):  # a trial would initialise them
+        return
+    batches = BatchFormat(batch)
+    try:
+        with seeded_for_loading(0), trial_of(model, None, conditions) as trial:
+            run_trial(trial, default_loss, batches.unflatten(trial.on_device(batches.example)))
+    except NoLoss as error:
+        raise UserError(
+            f"the model returns no `loss` for a batch of {', '.join(batch)}, and {text_labels_remedy(text_columns)}"
+        ) from error
+    except Exception as error:  # cutting or training reports it, after the line that names the text columns
+        logger.debug("the model fails on a batch without labels: %r", error)
 
 
 def prepare_own_batches(

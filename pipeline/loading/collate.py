@@ -1,4 +1,4 @@
-"""Collate a user's samples into a batch of tensors: by stacking them, or by the user's own function."""
+"""Collate a user's samples into a batch of tensors: by padding and stacking them, or by the user's own function."""
 
 from __future__ import annotations
 
@@ -15,14 +15,23 @@ from torch import Tensor, nn
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.loading.columns import (
+    READ_BY_COLLATORS,
+    check_classes,
+    class_count,
+    columns_taken,
+    is_text,
+    not_encoded,
+    transformers_model,
+)
 from pipeline.loading.loader import check_same_shapes
+from pipeline.loading.padding import Padding, tokenizer_of
 
 logger = get_logger(__name__, rank_zero_only=True)
 
 Collate = Callable[[list[Any]], Any]
 
-_READ_BY_COLLATORS = frozenset({"label", "labels", "label_ids", "special_tokens_mask", "offset_mapping", "chinese_ref"})
-_PASSED_ON = frozenset({"shift_labels", "token_type_ids", "position_ids"})  # read by transformers' models from **kwargs
+_LET_HETURUN_PAD = "give processing_class=tokenizer in place of collate=, which pads encoded texts and their labels"
 
 
 class Collator:
@@ -32,32 +41,73 @@ class Collator:
     transformers also does not get the columns that `model` does not take, as under Trainer.
 
     Args:
-        collate: the user's function; None stacks the samples and never pads them.
+        collate: the user's function; None stacks the samples.
         model: a model that computes its own loss. If it takes `labels`, a column `label` is passed under that name.
         label_names: further columns to keep.
+        processing_class: if it is or has a tokenizer, encoded texts are padded before they are stacked.
+        is_final: whether batches must fit the model as they are; a user's loop may still change them.
+
+    Attributes:
+        text_columns: those that have been left out so far.
     """
 
     def __init__(
-        self, collate: Collate | None, model: nn.Module | None = None, label_names: Sequence[str] | None = None
+        self,
+        collate: Collate | None,
+        model: nn.Module | None = None,
+        label_names: Sequence[str] | None = None,
+        *,
+        processing_class: Any = None,
+        is_final: bool = False,
     ) -> None:
         if collate is not None and not callable(collate):
             raise UserError(f"collate is {collate!r:.60}; give a function from a list of samples to a batch")
-        of_transformers = (getattr(collate, "__module__", None) or "").startswith("transformers.")
-        self._model, self._columns = model, _columns_taken(model) if of_transformers and model is not None else None
-        self._label_names, self._has_named_columns = label_names or (), False
-        self._drops_text = collate is None or of_transformers
-        self._collate = _with_global_generator(collate) if of_transformers else collate
+        self._is_of_transformers = (getattr(collate, "__module__", None) or "").startswith("transformers.")
+        if self._is_of_transformers and tokenizer_of(collate) is collate:
+            raise UserError(f"collate is a tokenizer, which takes texts and not samples; {_LET_HETURUN_PAD}")
+        self._collate = _with_global_generator(collate) if self._is_of_transformers else collate
+        self._model = model
+        self._label_names = label_names or ()
+        self._is_final = is_final
+        self._classes = class_count(model) if is_final else None
+        self.text_columns: list[str] = []
+        self._has_named_columns = False
+
         parameters = () if model is None else inspect.signature(model.forward).parameters
         self._renames_label = "labels" in parameters and "label" not in parameters
+        self._columns = None if model is None else columns_taken(model)
+        self._takes_tokens = getattr(transformers_model(model), "main_input_name", None) == "input_ids"
+
+        tokenizer = tokenizer_of(processing_class)
+        self._padding = None
+        if collate is None and tokenizer is not None:
+            self._padding = Padding(tokenizer, model, self._label_names)
 
     def with_function(self, collate: Collate | None) -> Collator:
         """Return the collator for a data set that may have a function of its own."""
-        return self if collate is None else Collator(collate, self._model, self._label_names)
+        if collate is None:
+            return self
+        return Collator(collate, self._model, self._label_names, is_final=self._is_final)
+
+    def without_padding(self) -> Collator:
+        """Return a collator that refuses the samples that this one pads."""
+        twin = copy.copy(self)
+        twin._padding = None
+        return twin
 
     def __call__(self, samples: Sequence[Any], indices: Sequence[int]) -> Any:
         """Return the batch of `samples`, whose `indices` in the data set are named in errors."""
         rows = [self._row(sample) for sample in samples]
-        return self.finish(stack_samples(rows, indices) if self._collate is None else self._collate(rows))
+        if self._collate is None:
+            batch = self._stack(rows, indices)
+        elif self._is_of_transformers:
+            batch = _call_transformers_collator(self._collate, rows)
+        else:
+            batch = self._collate(rows)
+        batch = self.finish(batch)
+        if self._classes is not None:
+            check_classes(batch, self._classes)
+        return batch
 
     def finish(self, batch: Any) -> Any:
         """Return a collated batch as the loss takes it: with tensors for NumPy arrays, and the model's label key."""
@@ -66,33 +116,77 @@ class Collator:
             return _mapping_like(batch, {"labels" if key == "label" else key: value for key, value in batch.items()})
         return batch
 
+    def _stack(self, rows: Sequence[Any], indices: Sequence[int]) -> Any:
+        have_same_keys = all(isinstance(row, Mapping) and row.keys() == rows[0].keys() for row in rows)
+        if self._padding is None or not have_same_keys:
+            return stack_samples(rows, indices)
+        rows = self._padding(rows)
+        unused = self._unused_columns(rows[0])
+        batch = {}
+        for key in rows[0]:
+            try:
+                batch[key] = stack_samples([row[key] for row in rows], indices, f"[{key!r}]")
+            except UserError:
+                # Encoded data often keep their source, such as chat messages or a tag per word.
+                if key not in unused and key != "offset_mapping":
+                    raise
+                self._name_unused([key])
+        return batch
+
     def _row(self, sample: Any) -> Any:
+        """Return a copy of a sample, since collators pop keys, without the columns that are left out."""
         if not isinstance(sample, Mapping):
             return sample
-        if not self._drops_text or all(map(_is_text, sample.values())):
-            return copy.copy(sample)  # collators pop keys
-        row = {key: value for key, value in sample.items() if not _is_text(value)}
-        if self._columns is None or not row.keys() & self._columns - _READ_BY_COLLATORS:
+        if self._collate is not None and not self._is_of_transformers:
+            return copy.copy(sample)
+
+        text_columns = [str(key) for key, value in sample.items() if is_text(value)]
+        row = {key: value for key, value in sample.items() if not is_text(value)}
+        if text_columns and self._takes_tokens and not self._has_inputs(row):
+            has_only_labels = row.keys() <= READ_BY_COLLATORS
+            if self._is_final or has_only_labels:
+                raise not_encoded(text_columns)
+        if not row:
+            return copy.copy(sample)
+        self.text_columns += [column for column in text_columns if column not in self.text_columns]
+        if not self._is_of_transformers:
             return row
-        if (
-            unused := [key for key in row if key not in self._columns and key not in self._label_names]
-        ) and not self._has_named_columns:
-            self._has_named_columns = True
-            logger.info(
-                f"columns that {type(self._model).__name__} does not take are left out: {', '.join(map(str, unused))}"
-            )
+
+        unused = self._unused_columns(row)
+        self._name_unused(unused)
         return {key: value for key, value in row.items() if key not in unused}
 
+    def _has_inputs(self, row: Mapping[str, Any]) -> bool:
+        """Return whether the model is known to take a column by its name, other than the labels."""
+        return self._columns is not None and not row.keys().isdisjoint(self._columns - READ_BY_COLLATORS)
 
-def _columns_taken(model: Any) -> frozenset[str] | None:
-    """Return the columns that a model or its collator reads; None if its forward may pass any on to another."""
-    model = getattr(model, "_orig_mod", model)  # of torch.compile
-    model = model.get_base_model() if hasattr(type(model), "get_base_model") else model  # of peft
-    parameters = inspect.signature(model.forward).parameters
-    takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
-    if takes_any and not type(model).forward.__module__.startswith("transformers."):
-        return None
-    return _READ_BY_COLLATORS.union(parameters, _PASSED_ON if takes_any else ())
+    def _unused_columns(self, row: Mapping[str, Any]) -> list[str]:
+        if self._columns is None or not self._has_inputs(row):
+            return []
+        return [key for key in row if key not in self._columns and key not in self._label_names]
+
+    def _name_unused(self, columns: Sequence[str]) -> None:
+        if columns and not self._has_named_columns:
+            self._has_named_columns = True
+            names = ", ".join(map(str, columns))
+            logger.info(f"columns that {type(self._model).__name__} does not take are left out: {names}")
+
+
+def _call_transformers_collator(collate: Collate, rows: list[Any]) -> Any:
+    """Return the collator's batch; raise `UserError` where it fails to pad."""
+    try:
+        return collate(rows)
+    except ValueError as error:
+        name = getattr(collate, "__name__", type(collate).__name__)
+        tokenizer = tokenizer_of(collate)
+        if tokenizer is not None and tokenizer.pad_token is None:
+            raise UserError(
+                f"collate={name}: its tokenizer has no pad token; set tokenizer.pad_token = tokenizer.eos_token"
+            ) from error
+        shapes = {np.shape(row.get("labels", row.get("label"))) for row in rows if isinstance(row, Mapping)}
+        if len(shapes) > 1:
+            raise UserError(f"collate={name} fails on labels that differ in length; {_LET_HETURUN_PAD}") from error
+        raise
 
 
 def _with_global_generator(collate: Any) -> Any:
@@ -102,10 +196,6 @@ def _with_global_generator(collate: Any) -> Any:
     twin = copy.copy(collate)
     twin.seed = twin.generator = None
     return twin
-
-
-def _is_text(value: Any) -> bool:
-    return isinstance(value, str) or (isinstance(value, list) and bool(value) and _is_text(value[0]))
 
 
 def _with_tensors(batch: Any) -> Any:
@@ -176,6 +266,11 @@ def is_numbers(value: Any) -> bool:
 
 
 def _as_tensor(value: Any, name: str) -> Tensor:
+    if isinstance(value, str):
+        raise UserError(
+            f"{name} is text ({value!r:.40}), which cannot become a tensor; encode texts with a tokenizer and give "
+            "classes as numbers, or give collate=, a function from a list of samples to a batch of tensors"
+        )
     try:
         return torch.as_tensor(value)
     except (TypeError, ValueError, RuntimeError) as error:

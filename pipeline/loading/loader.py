@@ -312,9 +312,12 @@ def check_same_shapes(tensors: Sequence[Tensor], indices: Sequence[int], where: 
     """Raise `UserError` if the tensors of the samples `indices` cannot be stacked; `where` is their key in a sample."""
     for index, tensor in zip(indices, tensors, strict=True):
         if tensor.shape != tensors[0].shape:
+            remedy = "give samples of one shape, or pad them with heturun.fit(..., collate=)"
+            if where == "['input_ids']":
+                remedy = "give processing_class=tokenizer, which pads ids of one dimension, or pad them with collate="
             raise UserError(
                 f"sample {indices[0]}{where} has shape {tuple(tensors[0].shape)}, but sample {index}{where} has "
-                f"{tuple(tensor.shape)}; give samples of one shape, or pad them with heturun.fit(..., collate=)"
+                f"{tuple(tensor.shape)}; {remedy}"
             )
 
 

@@ -30,7 +30,7 @@ def plain_training(model, optimizer, steps, batch=BATCH, loss=lambda model, batc
     return model
 
 
-def train_threads(model, data, *, stages=1, pipelines=1, val=None, loss=None, **options):
+def train_threads(model, data, *, stages=1, pipelines=1, val=None, loss=None, processing_class=None, **options):
     """Return each pipeline's weights after training."""
     settings, weights = resolve_options(options).settings, [{} for _ in range(pipelines)]
 
@@ -39,6 +39,6 @@ def train_threads(model, data, *, stages=1, pipelines=1, val=None, loss=None, **
         weights[trainer.world.pipeline].update({name.removeprefix("model."): each.clone() for name, each in state})
 
     with mock.patch("pipeline.train.run.write_trace", collect):
-        task = task_for_threads(model, data, settings, val=val, loss=loss)
+        task = task_for_threads(model, data, settings, val=val, loss=loss, processing_class=processing_class)
         train_in_threads(settings, task, stages=stages, pipelines=pipelines)
     return weights

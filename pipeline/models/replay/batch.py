@@ -25,6 +25,10 @@ Loss = Callable[[Any, Any], Any]  # (model, batch) -> a scalar mean, or (that, {
 _LABEL_KEYS = ("label", "labels")
 
 
+class NoLoss(UserError):
+    """The model returns no loss for a batch."""
+
+
 class FlatBatch(NamedTuple):
     """A batch's structure, and the path and the value of each of its tensors; see `Described`."""
 
@@ -170,10 +174,18 @@ def default_loss(model: nn.Module, batch: Any) -> Tensor:
         return F.cross_entropy(scores.float(), as_targets(pair[1], scores, ignore_index=IGNORE_INDEX))
     if not isinstance(batch, Mapping):
         raise UserError("a batch is neither a dict nor (input, label); give loss=, a function (model, batch) -> loss")
-    output = model(**batch)
+    try:
+        output = model(**batch)
+    except ValueError as error:
+        if "no padding token is defined" not in str(error):  # of transformers' decoders that classify texts
+            raise
+        raise UserError(
+            "the model finds the end of each text by config.pad_token_id, which is None; set "
+            "model.config.pad_token_id to tokenizer.pad_token_id, or without a pad token to tokenizer.eos_token_id"
+        ) from error
     loss: Tensor | None = output.get("loss") if isinstance(output, Mapping) else getattr(output, "loss", None)
     if loss is None:
-        raise UserError(
+        raise NoLoss(
             f"the model returns no `loss` for a batch of {', '.join(batch)}; add `labels` to the batch, or give loss=, "
             "a function (model, batch) -> loss"
         )
