@@ -50,5 +50,6 @@ dependencies:
       - "torchao>=0.16"
       - "wandb>=0.22.3"
       - "mlflow-skinny>=3.5"
+      - "diffusers>=0.37"
       - "trl>=0.29"
       - "accelerate>=1.4"

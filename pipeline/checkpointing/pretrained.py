@@ -24,6 +24,7 @@ from pipeline.checkpointing.weight_matching import Match, ModelState, match
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel
+from pipeline.models.libraries import is_diffusers_model
 from pipeline.models.origins import Loaded, StoredTensor, finish_loading
 from pipeline.models.quantised import VALUE, quantised_layers
 from pipeline.models.replay.adapters import DerivedValues, adapters_of
@@ -90,7 +91,10 @@ def check_initial_weights(model: LayeredModel, source: Source, *, partial: bool)
     first_of_head = _first_block_of_head(matched, model, blocks) if matched.found else len(model.blocks)
     body = [name for name in (*matched.missing, *matched.other_size) if blocks[name] < first_of_head]
     # Published weights often have the heads of other tasks, which `from_pretrained` skips too.
-    may_skip = partial or (state.module is not None and transformers_model_in(state.module) is not None)
+    may_skip = partial
+    if state.module is not None:
+        may_skip |= transformers_model_in(state.module) is not None
+        may_skip |= any(map(is_diffusers_model, state.module.modules()))
     problems = {
         "missing": [name for name in matched.missing if not partial or name in body],
         "of another size": [name for name in matched.other_size if not partial or name in body],

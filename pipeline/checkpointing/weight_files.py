@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -20,6 +21,16 @@ from pipeline.errors import UserError
 from pipeline.stage.state_dict import EXTRA_STATE, packed
 
 WRAPPERS = ("state_dict", "model", "model_state_dict", "module", "net")  # keys of a state dict in a larger checkpoint
+# The files of weights that transformers and diffusers save, the preferred first.
+_MAIN_FILES = (
+    "model.safetensors",
+    "pytorch_model.bin",
+    "diffusion_pytorch_model.safetensors",
+    "diffusion_pytorch_model.bin",
+)
+_DIFFUSERS_VARIANT = re.compile(r"diffusion_pytorch_model\.(\w+\.safetensors|safetensors\.index\.\w+\.json)")
+_PIPELINE_INDEX = "model_index.json"  # marks the directory of a diffusers pipeline, with a folder for each component
+_DENOISERS = ("transformer", "unet")
 
 
 @dataclass(frozen=True)
@@ -66,7 +77,7 @@ def open_files(path: str | Path, config: Mapping[str, Any] | None = None, *, may
     path = Path(path)
     try:
         if path.is_dir():
-            source = _open_folder(path, config or {}, may_unpickle)
+            source = _open_folder(model_folder(path), config or {}, may_unpickle)
         else:
             source = _open_file(path, may_unpickle)
     except OSError as error:
@@ -78,15 +89,37 @@ def open_files(path: str | Path, config: Mapping[str, Any] | None = None, *, may
     return source
 
 
+def model_folder(path: Path) -> Path:
+    """Return the folder of the transformer or U-Net in a diffusers pipeline's directory, and any other path as it is.
+
+    Raises:
+        UserError: the pipeline has none, or several.
+    """
+    has_own_weights = any(any(path.glob(f"{name}*")) for name in _MAIN_FILES)
+    if has_own_weights or not (path / _PIPELINE_INDEX).is_file():
+        return path
+    entries = _json(path / _PIPELINE_INDEX)  # a component has [library, class], or [null, null] if it is left out
+    components = [name for name, entry in entries.items() if isinstance(entry, list) and all(entry)]
+    denoisers = [name for name in components if name.startswith(_DENOISERS)]
+    if len(denoisers) != 1:
+        raise UserError(f"--init {path}: is a pipeline of {', '.join(components)}; give the folder of one of them")
+    return path / denoisers[0]
+
+
 def _download(name: str) -> Path:
-    """Download a model from the hub and return its directory; only old ones have no safetensors."""
+    """Download a model from the hub and return its directory; of a diffusers pipeline, only the denoiser."""
     first_error = None
-    for stem, suffix in (("model", "safetensors"), ("pytorch_model", "bin")):
+    in_pipelines = [f"{folder}/diffusion_pytorch_model.safetensors" for folder in _DENOISERS]
+    for main_file in (*_MAIN_FILES, *in_pipelines):
+        stem, _, suffix = main_file.rpartition(".")
+        configs = [str(Path(main_file).with_name("config.json"))]
+        if main_file in in_pipelines:
+            configs.append(_PIPELINE_INDEX)
         # Variants such as model.fp16.safetensors do not count.
-        main_files = [f"{stem}.{suffix}", f"{stem}.{suffix}.index.json"]
+        main_files = [main_file, f"{main_file}.index.json"]
         try:
-            directory = fetch(name, ["config.json", f"{stem}-*-of-*.{suffix}", f"{stem}.{suffix}*"], option="--init")
-        except UserError as error:  # without the hub, the cache may still have the other format
+            directory = fetch(name, [*configs, f"{stem}-*-of-*.{suffix}", f"{main_file}*"], option="--init")
+        except UserError as error:  # without the hub, the cache may still have another format
             if first_error is None:
                 first_error = error
             continue
@@ -94,21 +127,28 @@ def _download(name: str) -> Path:
             return directory
     if first_error is not None:
         raise first_error
-    raise UserError(
-        f"--init {name}: it has neither model.safetensors nor pytorch_model.bin; download its weights and give the file"
-    )
+    raise UserError(f"--init {name}: it has none of {', '.join(_MAIN_FILES)}; download its weights and give the file")
 
 
 def _open_folder(path: Path, config: Mapping[str, Any], may_unpickle: bool) -> Source:
     stored_config = _checked_config(path, config)
-    for name in ("model.safetensors", "pytorch_model.bin"):
+    for name in _MAIN_FILES:
         if (path / name).is_file():
             return replace(_open_file(path / name, may_unpickle), where=str(path), config=stored_config)
         index = path / f"{name}.index.json"
         if index.is_file():
             return replace(_open_parts(path, index, may_unpickle), config=stored_config)
+
+    # diffusers' models are often downloaded in one variant, such as fp16.
+    variants = [file for file in path.iterdir() if _DIFFUSERS_VARIANT.fullmatch(file.name)]
+    if len(variants) == 1:
+        (variant,) = variants
+        if variant.suffix == ".json":
+            return replace(_open_parts(path, variant, may_unpickle), config=stored_config)
+        return replace(_open_file(variant, may_unpickle), config=stored_config)
     raise UserError(
-        f"--init {path}: no model.safetensors in it, nor an index of several; did save_pretrained write it?"
+        f"--init {path}: no model.safetensors in it, nor diffusion_pytorch_model.safetensors, nor an index of several; "
+        "give a folder that save_pretrained wrote, or the file of the weights"
     )
 
 

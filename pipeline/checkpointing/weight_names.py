@@ -14,6 +14,8 @@ from collections.abc import Collection
 WRAPPER_ATTRIBUTES = frozenset({"module", "_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"})
 _OLD_LAYER_NORM = {"LayerNorm.gamma": "LayerNorm.weight", "LayerNorm.beta": "LayerNorm.bias"}
 _NVIDIA_DENSE = re.compile(r"\b(intermediate|pooler|transform)\.dense_act\.")
+_OLD_ATTENTION = re.compile(r"(.*\battentions\.\d+)\.(query|key|value|proj_attn)\.(weight|bias)")
+_ATTENTION_LAYERS = {"query": "to_q", "key": "to_k", "value": "to_v", "proj_attn": "to_out.0"}
 _RESNET_STEM = re.compile(r"(?:resnet\.)?embedder\.embedder\.(convolution|normalization)\.(\w+)")
 _RESNET_BLOCK = re.compile(
     r"(?:resnet\.)?encoder\.stages\.(\d+)\.layers\.(\d+)\.(?:layer\.(\d+)|shortcut)\.(convolution|normalization)\.(\w+)"
@@ -63,7 +65,7 @@ def _by_canonical_name(names: Collection[str], *, prefix: str) -> dict[str, list
         if is_resnet:
             canonical = _from_transformers_resnet(plain[name])
         else:
-            canonical = _from_other_berts(plain[name])
+            canonical = _from_early_diffusers(_from_other_berts(plain[name]))
         groups[canonical].append(name)
     return groups
 
@@ -91,6 +93,15 @@ def _from_other_berts(name: str) -> str:
         if name.endswith(old):
             return name.removesuffix(old) + new
     return _NVIDIA_DENSE.sub(r"\1.dense.", name)
+
+
+def _from_early_diffusers(name: str) -> str:
+    """Translate the names of attention layers in diffusers' first U-Nets and autoencoders."""
+    attention = _OLD_ATTENTION.fullmatch(name)
+    if attention is None:
+        return name
+    block, layer, leaf = attention.groups()
+    return f"{block}.{_ATTENTION_LAYERS[layer]}.{leaf}"
 
 
 def _from_transformers_resnet(name: str) -> str:

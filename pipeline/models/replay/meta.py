@@ -17,6 +17,7 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from pipeline.errors import UserError
 from pipeline.models.global_rng import seeded
+from pipeline.models.libraries import is_diffusers_model
 from pipeline.models.origins import StoredTensor
 from pipeline.models.replay.adapters import adapters_of
 from pipeline.models.replay.released import Released, give_value
@@ -68,20 +69,28 @@ def fill_buffers(model: nn.Module, stored: Stored) -> None:
 
 
 def _constructed_buffers(model: nn.Module) -> dict[str, Tensor]:
-    """Construct the outermost transformers models again, with only their parameters on the meta device."""
-    found: dict[str, Tensor] = {}
+    """Construct the outermost models of transformers and diffusers again, with only parameters on the meta device."""
+    buffers: dict[str, Tensor] = {}
     done: list[str] = []
     for path, module in model.named_modules():
         prefix = f"{path}.".lstrip(".")
-        if "config" in vars(module) and hasattr(type(module), "from_pretrained") and not prefix.startswith(tuple(done)):
-            done.append(prefix)
-            try:
-                with seeded(0), torch.device("cpu"), _parameters_on_meta():
-                    again = type(module)(copy.deepcopy(module.config))
-            except TypeError:  # its constructor takes more than the config
-                continue
-            found |= {prefix + name: tensor for name, tensor in held_tensors(again) if not tensor.is_meta}
-    return found
+        kind: Any = type(module)
+        if prefix.startswith(tuple(done)):
+            continue
+        if is_diffusers_model(module) and hasattr(kind, "from_config"):
+            construct = kind.from_config
+        elif "config" in vars(module) and hasattr(kind, "from_pretrained"):
+            construct = kind
+        else:
+            continue
+        done.append(prefix)
+        try:
+            with seeded(0), torch.device("cpu"), _parameters_on_meta():
+                again = construct(copy.deepcopy(module.config))
+        except TypeError:  # its constructor takes more than the config
+            continue
+        buffers |= {prefix + name: tensor for name, tensor in held_tensors(again) if not tensor.is_meta}
+    return buffers
 
 
 @contextmanager

@@ -38,7 +38,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         path = self.path.partition("?")[0].removeprefix("/api/models").removeprefix("/some/model")
-        kind, revision, name = [*path.split("/")[1:], "", "", ""][:3]
+        kind, revision, name = [*path.split("/", 3)[1:], "", "", ""][:3]
         commits = {hashlib.sha1(branch.encode()).hexdigest(): branch for branch in self.server.revisions}
         commit = next((each for each, branch in commits.items() if (revision or "main") in (each, branch)), None)
         if commit is None:
@@ -100,6 +100,16 @@ def test_fp16_safetensors_variant_does_not_hide_pytorch_model_bin(hub: Hub) -> N
     torch.save({"weight": torch.full((3,), 5.0)}, file := io.BytesIO())
     hub.revisions["main"] = {"model.fp16.safetensors": weights(1.0), "pytorch_model.bin": file.getvalue()}
     assert first_weight("some/model") == 5.0
+
+
+def test_only_the_denoiser_of_a_diffusers_pipeline_is_downloaded(hub: Hub, tmp_path: Path) -> None:
+    files = {"model_index.json": b'{"unet": ["diffusers", "UNet2DModel"], "vae": ["diffusers", "AutoencoderKL"]}'}
+    for folder, value in (("unet", 3.0), ("vae", 4.0)):
+        files[f"{folder}/config.json"] = b"{}"
+        files[f"{folder}/diffusion_pytorch_model.safetensors"] = weights(value)
+    hub.revisions["main"] = files
+    assert first_weight("some/model") == 3.0
+    assert not list(tmp_path.rglob("vae"))
 
 
 def test_interrupted_download_gives_an_error_with_a_remedy(hub: Hub) -> None:
