@@ -8,9 +8,10 @@ from pathlib import Path
 
 from heturun.commands.parser import subcommand_parser
 
-USAGE = "heturun export CHECKPOINT DIR"
+USAGE = "heturun export CHECKPOINT DIR [--merge]"
 EPILOG = """A transformers model becomes a directory for from_pretrained, with its tokenizer or processor, and a peft
 model its adapter. Any other model, and a checkpoint of an earlier release, becomes DIR/model.safetensors.
+With --merge, CHECKPOINT may also be the directory of an adapter, such as a Trainer's output_dir.
 """
 
 
@@ -20,7 +21,9 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("checkpoint", type=Path, metavar="CHECKPOINT", help="a checkpoint, or a directory of them")
     parser.add_argument("target", type=Path, metavar="DIR", help="the directory to write, or a .safetensors file")
     parser.add_argument("--init", metavar="WEIGHTS", help="the frozen weights that it leaves out, if they have moved")
+    parser.add_argument("--merge", action="store_true", help="write the whole model, with its adapter merged into it")
     options = parser.parse_args(argv)
     exporter = import_module("pipeline.api.export_checkpoint")  # by name, since it needs torch
-    print(exporter.export_checkpoint(options.checkpoint, options.target, options.init))
+    export = exporter.merge_stored if options.merge else exporter.export_checkpoint
+    print(export(options.checkpoint, options.target, options.init))
     return 0

@@ -2,6 +2,7 @@
 
 transformers     a `save_pretrained` directory with the config, and the tokenizer or processor
 peft             a directory with the adapter alone
+diffusers        a `save_pretrained` directory, or with a LoRA one for `load_lora_weights`
 anything else    one safetensors file that `load_state_dict` takes strictly; also for any path that ends in .safetensors
 """
 
@@ -24,14 +25,22 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
+from pipeline.api.adapter_files import (
+    adapter_configs,
+    base_model_of,
+    diffusers_lora_files,
+    exports_adapters_alone,
+    is_peft_model,
+)
 from pipeline.api.export_files import is_exported_file, replace_export
-from pipeline.api.final_weights import IS_NONE, is_peft_model, like, put_missing_state, values_by_id
+from pipeline.api.final_weights import IS_NONE, like, put_missing_state, values_by_id
 from pipeline.checkpointing.export_metadata import METADATA, transformers_config, write_config
 from pipeline.core import patches
 from pipeline.core.io.atomic_write import atomic_replace, describe_write_error, fsync_directory
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel, owner_of
+from pipeline.models.libraries import is_diffusers_model
 from pipeline.models.module_copies import with_tensors
 from pipeline.models.quantised import quantised_layers
 from pipeline.models.replay.cut import CutModel
@@ -65,9 +74,7 @@ def export_model(
     Raises:
         UserError: the weights are not finite, or the path cannot be written.
     """
-    if not isinstance(path, str | os.PathLike):
-        raise UserError(f"export was given a {type(path).__name__}; expected a path")
-    target = Path(path).expanduser()
+    target = export_path(path)
     weights = {name: packed(weight) for name, weight in weights.items()}
     source = model.recipe.template if isinstance(model, CutModel) else model
     if isinstance(source, LayeredModel):
@@ -81,17 +88,31 @@ def export_model(
     trained.register_state_dict_post_hook(_pack_extra_state)  # type: ignore[no-untyped-call]
     is_file = not hasattr(trained, "save_pretrained") or target.suffix == ".safetensors"
     unchecked_ids = {id(layer.weight) for _, layer in quantised_layers(trained)}  # packed bits may look like NaN
-    is_plain_directory = not (is_file or is_peft_model(source) or hasattr(source, "hf_quantizer"))
+    is_adapter = not is_file and exports_adapters_alone(source)
+    is_plain_directory = not (is_file or is_adapter or hasattr(source, "hf_quantizer"))
     if is_plain_directory:  # its config has no quantisation
         trained = with_tensors(trained, dequantised)
-    if is_peft_model(source) and not is_file:  # an adapter does not need the base model's weights
+    if is_adapter:  # an adapter does not need the base model's weights
         unchecked_ids |= {id(weight) for weight in trained.parameters() if not weight.requires_grad}
     _finite({name: weight for name, weight in trained.named_parameters() if id(weight) not in unchecked_ids})
     if is_file:
         return _write_state(trained.state_dict(), target, processing_class)
     if processing_class is None:
+        report_no_processing_class(source, target)
+    return write_directory(partial(_save_directory, trained, target), target, init, processing_class)
+
+
+def export_path(path: object) -> Path:
+    """Return the path that `export` was given; raise `UserError` if it is none."""
+    if not isinstance(path, str | os.PathLike):
+        raise UserError(f"export was given a {type(path).__name__}; expected a path")
+    return Path(path).expanduser()
+
+
+def report_no_processing_class(model: nn.Module, target: Path) -> None:
+    """Log that a directory gets no tokenizer, unless the model is diffusers', whose pipeline has that."""
+    if not is_diffusers_model(base_model_of(model)):
         logger.info(f"{target} gets no tokenizer or processor; to include one, give processing_class=")
-    return write_directory(partial(_save_pretrained, trained, target), target, init, processing_class)
 
 
 def whole_model(model: nn.Module | LayeredModel, weights: Mapping[str, Any]) -> nn.Module:
@@ -146,6 +167,21 @@ def save_processing_class(processing_class: Any, directory: Path) -> None:
         raise
     except Exception as error:
         logger.warning(f"warning: {type(processing_class).__name__} was not saved ({one_line(error)})")
+
+
+def _save_directory(model: nn.Module, target: Path, directory: Path) -> None:
+    """Write the files that the model's library loads into `directory`, which is to become `target`."""
+    lora_files = diffusers_lora_files(model)
+    if is_peft_model(model) or not lora_files:
+        _save_pretrained(model, target, directory)
+    state = dict(named_state(model))
+    for path, file in lora_files.items():
+        write_file({key: state[name] for key, name in file.names.items()}, directory / path, file.metadata)
+    if is_diffusers_model(model) and adapter_configs(model) and not lora_files:
+        logger.warning(
+            f"warning: this model trains more than a LoRA, so {target} has all weights, for load_state_dict into a "
+            "model with the same adapter; for from_pretrained, export with merge=True"
+        )
 
 
 def _save_pretrained(model: nn.Module, target: Path, directory: Path) -> None:

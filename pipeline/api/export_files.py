@@ -11,6 +11,7 @@ from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
+from pipeline.api.adapter_files import ADAPTER_CONFIG, DIFFUSERS_LORA_FILE
 from pipeline.core.log import get_logger
 
 logger = get_logger(__name__)
@@ -21,6 +22,10 @@ _ADAPTER_FILES = re.compile(rf"adapter_config\.json|adapter_model{_SHARDED}")
 _TOKENIZER_FILES = re.compile(
     r"(tokenizer|tokenizer_config|special_tokens_map|added_tokens|vocab)\.json|(vocab|merges)\.txt|(tokenizer|spiece)\.model"
     r"|chat_template\.jinja"
+)
+_PROCESSING_FILES = re.compile(
+    rf"{_TOKENIZER_FILES.pattern}|(\w*processor_config|chat_template|normalizer|tekken|\w+_vocab)\.json"
+    r"|.*\.(model|spm|codes|tiktoken)"
 )
 _CONFIG = "config.json"
 _CARD = "README.md"
@@ -40,9 +45,11 @@ def replace_export(source: Path, target: Path, *, init: str | None = None) -> No
 
     A model stays if it is the base of the new adapter: named in its config, or by `init`.
     """
-    adapter_config = source / "adapter_config.json"
+    adapter_config = source / ADAPTER_CONFIG
     named_base = _read_json(adapter_config).get("base_model_name_or_path")
-    is_base = adapter_config.exists() and (_is_same(named_base, target) or _is_same(init, target))
+    is_base = adapter_config.exists() and (is_same_path(named_base, target) or is_same_path(init, target))
+    if any(source.rglob(DIFFUSERS_LORA_FILE)):  # it names no base, and no loader takes a model for it
+        is_base = True
     old_files = _adapter_files(target)
     if not is_base:
         old_files |= _model_files(target)
@@ -59,6 +66,13 @@ def replace_export(source: Path, target: Path, *, init: str | None = None) -> No
         (source / name).replace(target / name)
     for name in old_files - new_files:
         (target / name).unlink(missing_ok=True)  # another host may be writing the same export
+
+
+def processing_files(directory: Path) -> set[Path]:
+    """Return the names of the files of a tokenizer or processor in a directory."""
+    in_folders = [*directory.glob("additional_chat_templates/*"), *directory.glob("*_tokenizer/*")]
+    names = {path.relative_to(directory) for path in in_folders if path.is_file()}
+    return names | _matching(directory, _PROCESSING_FILES)
 
 
 def _model_files(directory: Path) -> set[Path]:
@@ -97,10 +111,11 @@ def _is_blank_card(path: Path) -> bool:
     return False
 
 
-def _is_same(given: object, directory: Path) -> bool:
+def is_same_path(given: object, path: Path) -> bool:
+    """Return whether `given`, such as the value of `init`, is a string that names `path`."""
     if not isinstance(given, str) or given == "":
         return False
-    return Path(given).expanduser().resolve() == directory.resolve()
+    return Path(given).expanduser().resolve() == path.resolve()
 
 
 def _read_json(path: Path) -> dict[str, Any]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import sys
 import tempfile
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
@@ -14,12 +13,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from pipeline.api.adapter_files import exports_adapters_alone
 from pipeline.checkpointing.base_weights import BaseReader, by_reference
 from pipeline.core.attempt import current_attempt
 from pipeline.core.trainer_program import is_trainer_program
 from pipeline.models.mapped.store import host_store
 from pipeline.models.origins import BASE, Origin
-from pipeline.models.quantised import entry_name, put_scales
+from pipeline.models.quantised import Entries, entry_name, put_scales
 from pipeline.models.replay.released import give_value, parameter_like
 from pipeline.models.replay.units import named_state
 from pipeline.models.tensor_subclasses import flattened, unflattened
@@ -58,10 +58,10 @@ def collect_weights(trainer: Worker, own: Weights, *, on_disk: bool = False, mod
     Args:
         own: this rank's `stage_weights`, which may be live: the main rank copies them, and the others only send them.
         on_disk: keep what is received in a temporary file, for a model that may not fit into memory.
-        model: if it is peft's, its frozen weights that `init` has are not sent; see `LeftOutWeights`.
+        model: if its export is an adapter, the frozen weights that `init` has are not sent; see `LeftOutWeights`.
     """
     world = trainer.world
-    if is_peft_model(model) and world.num_stages > 1:
+    if world.num_stages > 1 and exports_adapters_alone(model):
         state = by_reference(trainer.stage, {f"model.{name}": tensor for name, tensor in own.items()})
         own = {}
         for name, tensor in state.items():
@@ -90,12 +90,6 @@ def _empty_on_disk(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
     return empty_on_host(shape, dtype)
 
 
-def is_peft_model(model: object) -> bool:
-    """Whether a model's `save_pretrained` writes only its adapters."""
-    peft = sys.modules.get("peft")
-    return peft is not None and isinstance(model, peft.PeftModel)
-
-
 class LeftOutWeights:
     """The frozen weights that `collect_weights` has not gathered, which are read from their source when needed.
 
@@ -117,8 +111,13 @@ class LeftOutWeights:
         return {
             entry_name(name, key): _empty_on_disk(tensor.shape, tensor.dtype).copy_(tensor)
             for name in names
-            for key, tensor in self._reader.read(name, self.origins[name])[0].items()
+            for key, tensor in self.entries(name).items()
         }
+
+    def entries(self, name: str) -> Entries:
+        """Return one weight with its scales, in memory; raises `UserError` if the source has changed."""
+        entries, _ = self._reader.read(name, self.origins[name])
+        return entries
 
     def part_of_adapters(self, model: Any) -> list[str]:
         """Return the names of those that peft saves with the adapters, as it may the embeddings."""

@@ -383,17 +383,17 @@ class Pipeline:
             self._passes.make_way_for("load_weights")
             self._job.load_weights(path)
 
-    def export(self, path: str | os.PathLike[str], *, processing_class: Any = None) -> None:
+    def export(self, path: str | os.PathLike[str], *, processing_class: Any = None, merge: bool = False) -> None:
         """Write the weights as `Result.export` does, once, on the chief's host; all ranks or only one may call it.
 
         A `processing_class` replaces that of the constructor from now on.
 
         Raises:
-            UserError: it is called inside a pass of an elastic job, the path cannot be written, or the weights are NaN.
+            UserError: it is called inside a pass of an elastic job, or as `Result.export`.
         """
         with self._job.call():
             self._passes.make_way_for("export")
-            self._job.export(path, processing_class)
+            self._job.export(path, processing_class, merge=merge)
 
     # --- the end
 

@@ -260,17 +260,17 @@ class LoopJob:
             raise UserError("pipe.load_weights would be undone by init= or pipe.load; train or evaluate first")
         load_exported(self.model, Path(path).expanduser())
 
-    def export(self, path: str | os.PathLike[str], processing_class: Any = None) -> None:
+    def export(self, path: str | os.PathLike[str], processing_class: Any = None, *, merge: bool = False) -> None:
         """Write the weights. Ranks that do not call it take part at their next call."""
         if checked_processing_class(processing_class) is not None:
             self.files.processing_class = processing_class
         if not self.is_started and self.resume is not None:
             weights = self.checkpoints.weights(self.resume) if self.is_main else None
             result = Result(settings=self.settings, _weights=weights, _model=self.model)
-            result.export(path, processing_class=self.files.processing_class)
+            result.export(path, processing_class=self.files.processing_class, merge=merge)
         else:
             self.check_started("export")
-            self.started.agree(EXPORT, Vote(exports=frozenset({os.fspath(path)})))
+            self.started.agree(EXPORT, Vote(exports=frozenset({os.fspath(path)}), merge=bool(merge)))
 
     def join_export(self) -> None:
         """Take part in another rank's export, on a rank that waits to generate."""

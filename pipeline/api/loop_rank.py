@@ -205,21 +205,22 @@ class LoopRank:
             if not vote.exports:
                 return vote
             (path,) = vote.exports
-            self._export(Path(path))
+            self._export(Path(path), merge=vote.merge)
             if action in (EXPORT, GENERATE):
                 return vote
 
-    def _export(self, path: Path) -> None:
+    def _export(self, path: Path, *, merge: bool) -> None:
         trainer = self.trainer
         weights = stage_weights(trainer.stage, copy=self._world.size == 1)
         whole: Weights | None = weights
         if self._world.size != 1:
-            if is_trainer_program() and not self._on_meta and path.suffix != ".safetensors":
+            needs_base = merge or path.suffix == ".safetensors"
+            if is_trainer_program() and not self._on_meta and not needs_base:
                 weights = without_base_matrices(self._model, weights)
             whole = collect_weights(trainer, weights, on_disk=self._on_meta, model=self._model)
         result = Result(settings=trainer.plan.decisions.reported, _weights=whole, _model=self._model)
         trainer.session.raise_on_all(
-            attempt(lambda: result.export(path, processing_class=self._files.processing_class))
+            attempt(lambda: result.export(path, processing_class=self._files.processing_class, merge=merge))
         )
 
     def close(self) -> None:

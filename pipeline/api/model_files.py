@@ -8,7 +8,6 @@ from __future__ import annotations
 import copy
 import json
 import tempfile
-import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -19,12 +18,22 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from pipeline.api.adapter_files import (
+    ADAPTER_FILE,
+    PEFT_PREFIX,
+    adapter_configs,
+    adapter_folder,
+    adapter_names,
+    base_model_of,
+    diffusers_lora_files,
+)
 from pipeline.api.export import WEIGHTS_FILE, one_line, save_processing_class, tolerate_bad_configs
 from pipeline.checkpointing.directory import find_latest
 from pipeline.checkpointing.pretrained import open_source
 from pipeline.checkpointing.weight_matching import ModelState, match
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError, attempt
+from pipeline.models.libraries import is_diffusers_model, is_transformers_model
 from pipeline.models.mapped.weights import map_again
 from pipeline.models.module_copies import with_tensors
 from pipeline.models.quantised import scale_names
@@ -32,8 +41,12 @@ from pipeline.models.replay.units import named_state
 
 logger = get_logger(__name__)
 
-LAYOUT_FILE = "layout.json"  # in a checkpoint only
-ADAPTER_FILE = "adapter_model.safetensors"
+DIFFUSERS_WEIGHTS_FILE = "diffusion_pytorch_model.safetensors"
+
+# These are in a checkpoint only.
+LAYOUT_FILE = "layout.json"
+METADATA_FILE = "layout_metadata.json"  # a file of weights -> its safetensors metadata, if it has its own
+MERGE_FOLDER = "for_merging"  # the configs of the base model and of its adapters
 
 Layout = dict[str, dict[str, str]]  # a file of weights -> a name in it -> that tensor's name in the model
 
@@ -80,11 +93,14 @@ class ModelFiles:
         model = self._model
         if isinstance(model, nn.Module) and hasattr(model, "save_pretrained"):
             try:
-                _write_configs(model, directory)
-                if not learns_prompts(model):  # its adapter holds none of its weights
-                    (directory / LAYOUT_FILE).write_text(json.dumps(layout_of(model)))
+                _describe_export(model, directory)
             except Exception as error:  # a checkpoint matters more than what is exported from it
                 logger.warning(f"warning: heturun export will write this model's weights alone ({one_line(error)})")
+        if adapter_configs(model):
+            try:
+                _write_merge_configs(model, directory / MERGE_FOLDER)
+            except Exception as error:
+                logger.warning(f"warning: heturun export will not merge this model's adapter ({one_line(error)})")
         if self.processing_class not in (None, False):
             save_processing_class(self.processing_class, directory)
 
@@ -110,59 +126,100 @@ def learns_prompts(model: Any) -> bool:
     return _is_peft(model) and any(config.is_prompt_learning for config in model.peft_config.values())
 
 
-def _adapter_folder(adapter: str) -> Path:
-    return Path("" if adapter == "default" else adapter)
+def _has_added_adapter(model: Any) -> bool:
+    """Whether a transformers model has one adapter from `add_adapter`, which its `save_pretrained` writes alone."""
+    is_added = is_transformers_model(model) and getattr(model, "_hf_peft_config_loaded", False)
+    return is_added and len(adapter_configs(model)) == 1
 
 
-def _write_configs(model: Any, directory: Path) -> None:
+def _describe_export(model: Any, directory: Path) -> None:
+    """Write the configs of a model's export, and which weights its other files have."""
+    lora_files = diffusers_lora_files(model)
     if _is_peft(model):
-        base_class = type(model.get_base_model())
         for adapter, config in model.peft_config.items():
-            config = copy.copy(config)
-            config.inference_mode = True
-            mapping = None
-            if not config.task_type:  # AutoPeftModel then needs the name of the class
-                mapping = {"base_model_class": base_class.__name__, "parent_library": base_class.__module__}
-            config.save_pretrained(str(directory / _adapter_folder(adapter)), auto_mapping_dict=mapping)
-    elif hasattr(model, "save_config"):  # of diffusers
+            _write_adapter_config(model, config, directory / adapter_folder(adapter))
+    elif _has_added_adapter(model):
+        (config,) = model.peft_config.values()
+        _write_adapter_config(model, config, directory)
+    elif not lora_files:
+        write_model_configs(model, directory)
+    if learns_prompts(model):  # its adapter holds none of its weights
+        return
+
+    layout = layout_of(model) | {path: file.names for path, file in lora_files.items()}
+    (directory / LAYOUT_FILE).write_text(json.dumps(layout))
+    if lora_files:
+        metadata = {path: file.metadata for path, file in lora_files.items()}
+        (directory / METADATA_FILE).write_text(json.dumps(metadata))
+
+
+def _write_merge_configs(model: Any, directory: Path) -> None:
+    directory.mkdir()
+    base = base_model_of(model)
+    if is_transformers_model(base) or is_diffusers_model(base):
+        write_model_configs(base, directory)
+    for adapter, config in model.peft_config.items():
+        config = copy.copy(config)
+        if hasattr(config, "fan_in_fan_out"):  # peft leaves it as the last layer needed it
+            config.fan_in_fan_out = any(vars(module).get("fan_in_fan_out") for module in model.modules())
+        _write_adapter_config(model, config, directory / adapter_folder(adapter))
+
+
+def _write_adapter_config(model: Any, config: Any, directory: Path) -> None:
+    config = copy.copy(config)
+    config.inference_mode = True
+    mapping = None
+    if not config.task_type:  # AutoPeftModel then needs the name of the class
+        base_class = type(base_model_of(model))
+        mapping = {"base_model_class": base_class.__name__, "parent_library": base_class.__module__}
+    config.save_pretrained(str(directory), auto_mapping_dict=mapping)
+
+
+def write_model_configs(model: Any, directory: Path) -> None:
+    """Write the configs that `save_pretrained` writes for a model of transformers or diffusers."""
+    if is_diffusers_model(model):
         model.save_config(directory)
-    else:
-        model_copy: Any = with_tensors(model, lambda tensor: tensor)
-        tolerate_bad_configs(model_copy)
-        model_copy.config.architectures = [type(model).__name__]
-        model_copy.config.dtype = next(weight.dtype for weight in model.parameters() if weight.is_floating_point())
-        model_copy.config.save_pretrained(str(directory))
-        if model_copy.can_generate():
-            model_copy.generation_config.save_pretrained(str(directory))
+        return
+    model_copy: Any = with_tensors(model, lambda tensor: tensor)
+    tolerate_bad_configs(model_copy)
+    model_copy.config.architectures = [type(model).__name__]
+    model_copy.config.dtype = next(weight.dtype for weight in model.parameters() if weight.is_floating_point())
+    model_copy.config.save_pretrained(str(directory))
+    if model_copy.can_generate():
+        model_copy.generation_config.save_pretrained(str(directory))
+
+
+def _adapter_layout(model: Any) -> Layout:
+    """Return the layout of a model whose export is its adapters alone, and nothing for any other."""
+    if _is_peft(model):
+        return {str(adapter_folder(name) / ADAPTER_FILE): adapter_names(model, name) for name in model.peft_config}
+    if _has_added_adapter(model):
+        (adapter,) = model.peft_config
+        return {ADAPTER_FILE: {PEFT_PREFIX + key: name for key, name in adapter_names(model, adapter).items()}}
+    return {path: file.names for path, file in diffusers_lora_files(model).items()}
+
+
+def _holds_adapters(path: Path, model: Any) -> bool:
+    """Whether a path is a directory that is to be read by `_adapter_layout`."""
+    if not path.is_dir():
+        return False
+    return _is_peft(model) or any((path / file).is_file() for file in _adapter_layout(model))
 
 
 def layout_of(model: Any) -> Layout:
-    """Return where `from_pretrained` looks for each weight. It needs no values, so any stage can call it."""
+    """Return where the model's library looks for each weight. It needs no values, so any stage can call it."""
+    adapter_layout = _adapter_layout(model)
+    if adapter_layout:
+        return adapter_layout
     state = dict(named_state(model))
-    if _is_peft(model):
-        from peft import get_peft_model_state_dict
-
-        # peft renames the tensors that it saves, so they are recognised by identity.
-        placeholders = {name: torch.empty(tensor.shape, device="meta") for name, tensor in state.items()}
-        name_by_id = {id(tensor): name for name, tensor in placeholders.items()}
-        layout = {}
-        for adapter in model.peft_config:
-            with warnings.catch_warnings():
-                warnings.simplefilter("ignore")
-                saved = get_peft_model_state_dict(model, dict(placeholders), adapter)
-            if not all(id(tensor) in name_by_id for tensor in saved.values()):
-                raise UserError(f"peft computes what it saves of {type(model.peft_config[adapter]).__name__}")
-            file = str(_adapter_folder(adapter) / ADAPTER_FILE)
-            layout[file] = {key: name_by_id[id(tensor)] for key, tensor in saved.items()}
-        return layout
     tied = getattr(model, "all_tied_weights_keys", None) or {}
     saved_names = {}
     for name, tensor in state.items():
         is_alias = name in tied and tensor is state.get(tied[name])
         if not is_alias:
             saved_names[name] = name
-    if hasattr(model, "save_config"):  # of diffusers
-        return {"diffusion_pytorch_model.safetensors": saved_names}
+    if is_diffusers_model(model):
+        return {DIFFUSERS_WEIGHTS_FILE: saved_names}
     return {WEIGHTS_FILE: saved_names}
 
 
@@ -205,7 +262,7 @@ def load_exported(model: nn.Module, path: Path) -> None:
         for name, tensor in state.items():
             if tensor.requires_grad and source.shapes.get(name) == tensor.shape:
                 readers[id(tensor)] = partial(source.read, name)
-    elif _is_peft(model) and path.is_dir():
+    elif _holds_adapters(path, model):
         for file, names in layout_of(model).items():
             source = open_source(path / file)
             for key, name in names.items():

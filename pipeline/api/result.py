@@ -7,16 +7,19 @@ import socket
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 
-from pipeline.api.export import export_model, whole_model
+from pipeline.api.adapter_files import adapter_configs, exports_adapters_alone
+from pipeline.api.export import export_model, export_path, one_line, whole_model
 from pipeline.api.final_weights import IS_NONE, ORIGIN, LeftOutWeights, with_wrappers
 from pipeline.api.generation import Generation
 from pipeline.api.model_files import checked_processing_class
 from pipeline.core.log import get_logger
+from pipeline.errors import UserError
 from pipeline.models.layered import LayeredModel
 from pipeline.models.replay.cut import CutModel
 from pipeline.settings import Settings
@@ -110,30 +113,65 @@ class Result:
         generation = self._generation or Generation(self._model)
         return generation(args, kwargs)
 
-    def export(self, path: str | os.PathLike[str], *, processing_class: Any = None) -> Path | None:
+    def export(self, path: str | os.PathLike[str], *, processing_class: Any = None, merge: bool = False) -> Path | None:
         """Write the final weights atomically on the main rank, and return where. Other ranks return None at once.
 
-        A transformers model becomes a `save_pretrained` directory, a peft model its adapter, and any other model a
-        safetensors file. The files of an earlier export at that path are replaced, and no others.
+        A model of transformers or diffusers becomes a `save_pretrained` directory, or its adapter if it has one, and
+        any other model a safetensors file. The files of an earlier export at that path are replaced, and no others.
 
         Args:
             processing_class: the tokenizer or processor of a directory, in place of that of `fit`.
+            merge: write the whole model, with its active adapters merged into its weights.
 
         Raises:
-            UserError: the path cannot be written, or the weights are NaN.
+            UserError: the path cannot be written, the weights are NaN, or an adapter cannot be merged. That adapter is
+                then exported beside the path.
         """
         processor = checked_processing_class(processing_class)
         if processor is None:
             processor = self._processing_class
         if self._weights is None:
             return None
-        if self._left_out.origins and not str(path).endswith(".safetensors"):
-            module = self._model.recipe.template if isinstance(self._model, CutModel) else self._model
-            # Of the frozen weights, only those that are saved with an adapter need to be read.
-            frozen_weights = self._left_out.read(self._left_out.part_of_adapters(module))
-            weights = {**frozen_weights, **self._weights, **self._unset}
-        else:
-            weights = {**(self.weights or {}), **self._unset}
-        written = export_model(self._model, weights, path, init=self.settings.init, processing_class=processor)
+        write = self._write_merged if merge else self._write
+        written = write(export_path(path), processor)
         logger.info("exported %s on %s", written, os.environ.get("HETURUN_HOST") or socket.gethostname())
         return written
+
+    @property
+    def _module(self) -> nn.Module | LayeredModel:
+        return self._model.recipe.template if isinstance(self._model, CutModel) else self._model
+
+    def _write(self, target: Path, processor: Any) -> Path:
+        if self._left_out.origins and target.suffix != ".safetensors" and exports_adapters_alone(self._module):
+            # Of the frozen weights, only those that are saved with an adapter need to be read.
+            frozen_weights = self._left_out.read(self._left_out.part_of_adapters(self._module))
+            weights = {**frozen_weights, **(self._weights or {}), **self._unset}
+        else:
+            weights = {**(self.weights or {}), **self._unset}
+        return export_model(self._model, weights, target, init=self.settings.init, processing_class=processor)
+
+    def _write_merged(self, target: Path, processor: Any) -> Path:
+        module = self._module
+        if not isinstance(module, nn.Module) or not any(map(adapter_configs, module.modules())):
+            logger.info("the model has no adapter of peft to merge, and is exported as it is")
+            return self._write(target, processor)
+        from pipeline.api.merge.trained import merge_trained  # imports peft
+
+        weights = self._weights or {}
+        init = self.settings.init
+        try:
+            return merge_trained(module, weights, self._left_out, target, init=init, processing_class=processor)
+        except Exception as error:  # it ends the script, which may hold the only copy of what was trained
+            reason = str(error) if isinstance(error, UserError) else f"merging failed ({one_line(error)})"
+            unmerged = self._write(_unmerged_path(target), processor)
+            raise UserError(f"{reason}; the result is exported unmerged, to {unmerged}") from error
+
+
+def _unmerged_path(target: Path) -> Path:
+    """Return a path beside `target` at which there is nothing yet."""
+    stem = f"{os.path.abspath(target).removesuffix('.safetensors')}-unmerged"
+    path = Path(stem)
+    numbers = count(2)
+    while path.exists():
+        path = Path(f"{stem}-{next(numbers)}")
+    return path

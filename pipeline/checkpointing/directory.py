@@ -27,6 +27,7 @@ from typing import NamedTuple
 from pipeline.checkpointing.manifest import HEAD_BYTES, ManifestHeader, head
 from pipeline.core.io.atomic_write import atomic_replace, fsync_directory, write_bytes
 
+TRAINER_STATE_DIRECTORY = "heturun"  # in a Trainer's checkpoint-N: the stages' weights and optimiser state
 VALUES_FILE = "checkpoint.json"
 POINTER = "latest"
 SPARED = "keep"

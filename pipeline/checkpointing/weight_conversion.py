@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import copy
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib.util import find_spec
@@ -24,8 +24,10 @@ from torch import Tensor, nn
 
 from pipeline.checkpointing.weight_files import Source
 from pipeline.errors import UserError
+from pipeline.models.module_copies import with_tensors
 from pipeline.models.origins import Read
 from pipeline.models.replay.trial import explained
+from pipeline.models.replay.units import named_state
 
 CONVERTED = " (converted)"  # ends the name of a converted tensor, since a stored one may have the same name
 
@@ -128,6 +130,30 @@ def _plan(source: Source, model: Any, state: Mapping[str, Tensor]) -> tuple[dict
         elif stored in state:  # it has the model's name already
             names.setdefault(stored, stored)
     return names, list(conversions.values())
+
+
+def reverted(model: Any, tensors: Iterable[tuple[str, Tensor]]) -> Iterator[tuple[str, Tensor]]:
+    """Yield a transformers model's tensors as `save_pretrained` stores them, holding back only parts of one tensor."""
+    from transformers.core_model_loading import revert_weight_conversion
+
+    model = with_tensors(model, lambda tensor: tensor)
+    model._weight_conversions = None  # those with which it was loaded may include a quantiser's
+    state = {name: torch.empty(tensor.shape, device="meta") for name, tensor in named_state(model)}
+    stored = revert_weight_conversion(model, dict(state))
+    source = Source("", {name: tensor.shape for name, tensor in stored.items()}, stored.__getitem__)
+    _, conversions = _plan(source, model, state)
+    group_of: dict[str, set[str]] = {}
+    for conversion in conversions:
+        group = set(conversion.run(source.read))
+        group_of |= dict.fromkeys(group, group)
+
+    waiting = {}
+    for name, tensor in tensors:
+        waiting[name] = tensor
+        group = group_of.get(name, {name})
+        if group <= waiting.keys():
+            yield from revert_weight_conversion(model, {member: waiting.pop(member) for member in group}).items()
+    yield from revert_weight_conversion(model, waiting).items()
 
 
 def converted_for(source: Source, class_name: str) -> Source:

@@ -216,6 +216,22 @@ class Quantisation(NamedTuple):
         return {VALUE: torch.cat([packed for packed, _ in parts]), **scales}
 
 
+def dequantised_entries(entries: Entries) -> Tensor:
+    """Return the (out, in) matrix that a quantised weight and its scales stand for, on the CPU."""
+    try:
+        from bitsandbytes import functional
+    except ImportError:
+        raise UserError("these weights are quantised; pip install bitsandbytes") from None
+    scales = {key: tensor.detach().cpu() for key, tensor in entries.items()}
+    packed = scales.pop(VALUE)
+    matrix: Tensor
+    if "SCB" in scales:
+        matrix = functional.int8_vectorwise_dequant(packed, scales["SCB"])
+    else:
+        matrix = functional.dequantize_4bit(packed, functional.QuantState.from_dict(scales, packed.device))
+    return matrix
+
+
 def quantisation_of(layer: Any) -> tuple[Quantisation, torch.Size, torch.dtype]:
     """Return how a layer's weight is quantised, and the shape and dtype that it has before."""
     transposed = getattr(layer, "source_cls", nn.Linear).__name__ == "Conv1D"

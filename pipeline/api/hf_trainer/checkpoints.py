@@ -18,8 +18,9 @@ from typing_extensions import override
 
 from pipeline.api.hf_trainer import resuming
 from pipeline.api.hf_trainer.base import TrainerBase
-from pipeline.api.hf_trainer.snapshots import STATE_DIRECTORY, TrainerSnapshots
+from pipeline.api.hf_trainer.snapshots import TrainerSnapshots
 from pipeline.api.model_files import learns_prompts, load_exported
+from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY
 from pipeline.core import patches
 from pipeline.errors import UserError
 from pipeline.replan.attempt_settings import trains_once
@@ -85,7 +86,7 @@ class CheckpointMixin(TrainerBase):
         if self.args.should_save:  # of an earlier run, which this one replaces as Trainer does
             for name in (TRAINER_STATE_NAME, OPTIMIZER_NAME):
                 (directory / name).unlink(missing_ok=True)
-            shutil.rmtree(directory / STATE_DIRECTORY, ignore_errors=True)
+            shutil.rmtree(directory / TRAINER_STATE_DIRECTORY, ignore_errors=True)
         super()._save_checkpoint(model, trial)
         job.vote()
         self._share_best_checkpoint()
@@ -101,7 +102,7 @@ class CheckpointMixin(TrainerBase):
 
     @override
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        self._running.save(Path(output_dir, STATE_DIRECTORY))
+        self._running.save(Path(output_dir, TRAINER_STATE_DIRECTORY))
         if self.args.should_save:
             torch.save(self.lr_scheduler.state_dict(), Path(output_dir, SCHEDULER_NAME))
             if self._attempt is not None and self._shares_output_dir:
@@ -145,8 +146,8 @@ class CheckpointMixin(TrainerBase):
 
     @override
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
-        if checkpoint is not None and Path(checkpoint, STATE_DIRECTORY).is_dir():
-            self._running.load(Path(checkpoint, STATE_DIRECTORY))
+        if checkpoint is not None and Path(checkpoint, TRAINER_STATE_DIRECTORY).is_dir():
+            self._running.load(Path(checkpoint, TRAINER_STATE_DIRECTORY))
             if self._snapshots is not None and checkpoint == self._snapshots.resumed:
                 self._snapshots.restore_scheduler(self.lr_scheduler)
             else:
@@ -185,8 +186,8 @@ class CheckpointMixin(TrainerBase):
 
     def _load_weights(self, checkpoint: str) -> None:
         path = Path(checkpoint)
-        if learns_prompts(self.model) and (path / STATE_DIRECTORY).is_dir():
-            path /= STATE_DIRECTORY
+        if learns_prompts(self.model) and (path / TRAINER_STATE_DIRECTORY).is_dir():
+            path /= TRAINER_STATE_DIRECTORY
         self._running.load_weights(path)
 
     # --- snapshots

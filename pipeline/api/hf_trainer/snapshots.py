@@ -17,12 +17,12 @@ import torch
 from transformers.trainer import TRAINER_STATE_NAME
 
 from pipeline.api.hf_trainer.job import TrainerJob
+from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY
 from pipeline.errors import UserError
 from pipeline.replan.snapshots import Snapshots
 from pipeline.stage import json_state
 from pipeline.train.loop.session import LOOP_STATE
 
-STATE_DIRECTORY = "heturun"  # in checkpoint-N: the stages' weights and optimiser state
 _VALUES = frozenset({"trainer_state", "scheduler", "random_state"})
 
 
@@ -108,5 +108,5 @@ def _as_checkpoint(snapshot: Path, trainer_state: str, rank: int) -> str:
     shutil.rmtree(checkpoint, ignore_errors=True)
     checkpoint.mkdir()
     (checkpoint / TRAINER_STATE_NAME).write_text(trainer_state, encoding="utf-8")
-    (checkpoint / STATE_DIRECTORY).symlink_to(snapshot.absolute())
+    (checkpoint / TRAINER_STATE_DIRECTORY).symlink_to(snapshot.absolute())
     return str(checkpoint)

@@ -41,6 +41,7 @@ class Vote(NamedTuple):
     Attributes:
         calls: the ranks that are about to make each call of a caller's loop, such as "save".
         exports: the paths to which ranks are about to export.
+        merge: whether that export merges the adapters.
         rebuild: whether the model has other trained parameters than the stage.
         wishes: what a Trainer's callbacks have asked for, such as "should_log".
         unvalidated: whether a validation was given up because of a signal.
@@ -51,6 +52,7 @@ class Vote(NamedTuple):
 
     calls: Annotated[Mapping[str, int], Fold.SUM] = {}
     exports: Annotated[frozenset[str], Fold.UNION] = frozenset()
+    merge: Annotated[bool, Fold.ANY] = False
     rebuild: Annotated[bool, Fold.ANY] = False
     wishes: Annotated[frozenset[str], Fold.UNION] = frozenset()
     unvalidated: Annotated[bool, Fold.ANY] = False

@@ -10,7 +10,7 @@ import transformers
 from torch import nn
 from typing_extensions import override
 
-from pipeline.api.final_weights import is_peft_model
+from pipeline.api.adapter_files import is_peft_model
 from pipeline.api.hf_trainer.batches import GlobalBatch
 from pipeline.api.hf_trainer.training import TrainingMixin
 from pipeline.api.hf_trainer.whole.rescue import Rescue

@@ -11,7 +11,7 @@ from typing import Any
 
 from transformers.utils import SAFE_WEIGHTS_NAME
 
-from pipeline.api.final_weights import is_peft_model
+from pipeline.api.adapter_files import is_peft_model
 from pipeline.api.hf_trainer.job import TrainerJob
 from pipeline.cluster.exit_handler import before_refusal
 from pipeline.core.io.atomic_write import first_line

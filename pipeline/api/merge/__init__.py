@@ -1,0 +1,5 @@
+"""Export a model with its adapters merged into its weights, holding one layer in memory at a time.
+
+trained.py   the model and the weights of a `Result`                    ─┐
+stored.py    those of a checkpoint or an adapter, by `skeletons.py`     ─┴─► export.py ─► layers.py ─► shards.py
+"""
