@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import warnings
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -101,5 +102,9 @@ def diffusers_lora_files(model: Any) -> dict[str, LoraFile]:
         files[str(folder / DIFFUSERS_LORA_FILE)] = LoraFile(names, metadata)
 
     saved_names = {name for file in files.values() for name in file.names.values()}
-    trained_names = {name for name, weight in model.named_parameters() if weight.requires_grad}
-    return files if trained_names <= saved_names else {}
+    return files if trains_only(model, saved_names) else {}
+
+
+def trains_only(model: Any, names: Collection[str]) -> bool:
+    """Whether all of a model's trained parameters are among those with these names."""
+    return all(name in names for name, weight in model.named_parameters() if weight.requires_grad)

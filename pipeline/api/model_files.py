@@ -26,6 +26,7 @@ from pipeline.api.adapter_files import (
     adapter_names,
     base_model_of,
     diffusers_lora_files,
+    trains_only,
 )
 from pipeline.api.export import WEIGHTS_FILE, one_line, save_processing_class, tolerate_bad_configs
 from pipeline.checkpointing.directory import find_latest
@@ -127,9 +128,13 @@ def learns_prompts(model: Any) -> bool:
 
 
 def _has_added_adapter(model: Any) -> bool:
-    """Whether a transformers model has one adapter from `add_adapter`, which its `save_pretrained` writes alone."""
+    """Whether a transformers model trains nothing but one adapter, which `add_adapter` has given it."""
     is_added = is_transformers_model(model) and getattr(model, "_hf_peft_config_loaded", False)
-    return is_added and len(adapter_configs(model)) == 1
+    if not is_added or len(adapter_configs(model)) != 1:
+        return False
+    (adapter,) = model.peft_config
+    names = attempt(lambda: adapter_names(model, adapter))
+    return not isinstance(names, UserError) and trains_only(model, set(names.values()))
 
 
 def _describe_export(model: Any, directory: Path) -> None:

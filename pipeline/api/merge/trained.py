@@ -9,10 +9,11 @@ from typing import Any
 
 from torch import nn
 
-from pipeline.api.adapter_files import adapter_configs
+from pipeline.api.adapter_files import adapter_configs, base_model_of
 from pipeline.api.export import report_no_processing_class, save_processing_class
 from pipeline.api.final_weights import LeftOutWeights, with_wrappers
 from pipeline.api.merge.export import export_merged
+from pipeline.models.libraries import is_diffusers_model
 from pipeline.models.quantised import VALUE, Entries, scale_names
 from pipeline.models.tensor_subclasses import dequantised
 from pipeline.stage.state_dict import packed
@@ -43,4 +44,6 @@ def merge_trained(
     readers: dict[str, Callable[[], Entries]] = {name: partial(read_gathered, name) for name in weights}
     readers |= {name: partial(left_out.entries, name) for name in left_out.origins}
     named_bases = [config.base_model_name_or_path for config in adapter_configs(model).values()]
+    if is_diffusers_model(base_model_of(model)):  # its adapters name no base
+        named_bases.append(str(base_model_of(model).config.get("_name_or_path", "")))
     return export_merged(model, readers, target, sources=[init, *named_bases], add_files=add_processing_class)
