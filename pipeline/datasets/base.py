@@ -116,6 +116,23 @@ class Labels:
         return (self.labels[index],)
 
 
+@dataclass(frozen=True, eq=False)
+class TensorInputs:
+    """The rows of one tensor as inputs, without augmentation."""
+
+    rows: Tensor
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def __getitem__(self, key: Key) -> tuple[Tensor, ...]:
+        _, index = epoch_and_index(key)
+        return (self.rows[index],)
+
+    def together(self, keys: list[tuple[int, int]]) -> tuple[Tensor, ...]:
+        return (self.rows[[index for _, index in keys]],)
+
+
 def existing_directory(path: Path, *, what: str, remedy: str) -> Path:
     """Return `path`, or raise `UserError` if it is not a directory."""
     if not path.is_dir():

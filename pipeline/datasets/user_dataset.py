@@ -24,10 +24,10 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset, get_worker_info
 
 from pipeline.core.plugins import load_plugin
-from pipeline.datasets.base import Options, Split, Splits, epoch_and_index
+from pipeline.datasets.base import Labels, Options, Split, Splits, TensorInputs, epoch_and_index
 from pipeline.errors import UserError
 from pipeline.loading.collate import is_numbers
-from pipeline.loading.loader import Batch, Key
+from pipeline.loading.loader import Batch, Key, Samples
 from pipeline.loading.sampler import ENDLESS
 from pipeline.loading.seeding import (
     TRAIN,
@@ -115,7 +115,8 @@ def _is_dataset(value: Any) -> bool:
 
 def _split(given: str, data: Any, seed: int, split: int) -> Split:
     if isinstance(data, Split):
-        inputs, targets = SeededSamples(data.inputs, seed, split), SeededSamples(data.targets, seed, split)
+        inputs = _seeded(data.inputs, seed, split)
+        targets = _seeded(data.targets, seed, split)
         return dataclasses.replace(data, inputs=inputs, targets=targets)
     declared, stream = _declared_classes(data), is_stream(data)
     data = StreamReader(data, seed) if stream else data
@@ -134,6 +135,13 @@ def _split(given: str, data: Any, seed: int, split: int) -> Split:
         stream=stream,
         reader=data if stream else None,
     )
+
+
+def _seeded(samples: Samples, seed: int, split: int) -> Samples:
+    # These draw no random numbers, and seeding a sample takes far longer than reading it.
+    if type(samples) in (TensorInputs, Labels):
+        return samples
+    return SeededSamples(samples, seed, split)
 
 
 def _as_pair(sample: Any) -> Any:

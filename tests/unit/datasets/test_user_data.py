@@ -367,3 +367,12 @@ class Dying(Turned):
     done = job("1x2", "--preduce", "--epochs", "1000", launcher_options=("--max-restarts", "1"))
     assert done.returncode == 2, done.stderr
     assert "has 160 training samples" in done.stderr and "has 152" in done.stderr
+
+
+def test_the_rows_of_a_tensor_are_read_as_whole_batches():
+    split = "Split(inputs=TensorInputs(torch.arange(8.0).view(4, 2)), targets=Labels(torch.arange(4)), size=4)"
+    train = load(f"Splits({split}, None)", "from pipeline.datasets.base import Labels, TensorInputs").train
+    (inputs,) = train.inputs.together([(1, 3), (1, 0)])
+    assert inputs.tolist() == [[6, 7], [0, 1]]
+    assert train.inputs[1, 3][0].tolist() == [6, 7]
+    assert train.targets[1, 3][0] == 3
