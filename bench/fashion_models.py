@@ -1,0 +1,72 @@
+"""The models and data of `bench/time_to_accuracy.py`, as plug-ins of train_resnet.py."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from torch import Tensor, nn
+from torchvision.models.resnet import BasicBlock
+
+from pipeline.datasets.base import Labels, Options, Split, Splits, TensorInputs, required_data_dir
+from pipeline.datasets.vision import fashion_mnist
+
+# A stage takes 32 ms for a batch of 128, several times what its arithmetic needs.
+FORWARD_S_PER_SAMPLE = 0.25e-3 / 3
+BACKWARD_S_PER_SAMPLE = 2 * FORWARD_S_PER_SAMPLE
+
+
+class Paced(nn.Sequential):
+    """Layers on a slower device: in training, each pass also sleeps in proportion to its samples."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        outputs = super().forward(inputs)
+        if outputs.requires_grad:
+            samples = len(inputs)
+            time.sleep(samples * FORWARD_S_PER_SAMPLE)
+            outputs.register_hook(lambda _: time.sleep(samples * BACKWARD_S_PER_SAMPLE))
+        return outputs
+
+
+def paced_perceptron(num_classes: int) -> list[Callable[[], nn.Module]]:
+    """The 256-128-100 perceptron of Fashion-MNIST's README, as two equally slow blocks."""
+    return [
+        lambda: Paced(nn.Flatten(), nn.Linear(28 * 28, 256), nn.ReLU()),
+        lambda: Paced(nn.Linear(256, 128), nn.ReLU(), nn.Linear(128, 100), nn.ReLU(), nn.Linear(100, num_classes)),
+    ]
+
+
+def _downsample(in_channels: int, out_channels: int) -> nn.Module:
+    convolution = nn.Conv2d(in_channels, out_channels, 3, padding=1, bias=False)
+    return nn.Sequential(convolution, nn.MaxPool2d(2), nn.BatchNorm2d(out_channels), nn.ReLU())
+
+
+def _head(features: int, num_classes: int) -> nn.Module:
+    return nn.Sequential(nn.Flatten(), nn.Linear(features, 128), nn.ReLU(), nn.Linear(128, num_classes))
+
+
+def resnet(num_classes: int) -> list[Callable[[], nn.Module]]:
+    """A ResNet of eight layers, whose residual blocks work on 7x7 pixels so that a CPU trains it in minutes."""
+    return [
+        partial(_downsample, 1, 16),
+        partial(_downsample, 16, 32),
+        partial(BasicBlock, 32, 32),
+        partial(BasicBlock, 32, 32),
+        partial(_head, 32 * 7 * 7, num_classes),
+    ]
+
+
+def images(options: Options) -> Splits:
+    """Load Fashion-MNIST with one channel and without augmentation, as for the accuracies in its README."""
+    remedy = "apt-get install dataset-fashion-mnist"
+    directory = required_data_dir(options.data_dir or fashion_mnist.DEBIAN, what="Fashion-MNIST", remedy=remedy)
+    return Splits(_split(directory, "train"), _split(directory, "t10k"))
+
+
+def _split(directory: Path, name: str) -> Split:
+    labels = fashion_mnist.read_idx(directory / f"{name}-labels-idx1-ubyte.gz").long()
+    pixels = fashion_mnist.read_idx(directory / f"{name}-images-idx3-ubyte.gz")[:, None].float()
+    pixels.div_(255).sub_(fashion_mnist.MEAN).div_(fashion_mnist.STD)
+    return Split(inputs=TensorInputs(pixels), targets=Labels(labels), size=len(labels), num_classes=10)

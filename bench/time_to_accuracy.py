@@ -1,0 +1,230 @@
+"""Which synchroniser reaches a given quality first, with real arithmetic on 2 stages x 3 pipelines.
+
+    apt-get install dataset-fashion-mnist
+    python bench/time_to_accuracy.py time accuracy bert --text wiki.test.raw
+
+    time        a perceptron to Fashion-MNIST's published 88.3 %, on paced devices with and without a straggler
+    accuracy    a small ResNet to the published 91.6 %
+    bert        a small BERT's validation loss at equal samples, beside that of word frequencies alone
+
+Run it in the checkout. Each study is a `heturun compare --target`, and gets a report in --out.
+Repeating the command resumes it. Options after -- replace the study's model, data, layout and recipe:
+
+    python bench/time_to_accuracy.py time -c config/w0_w1.yml --target acc=75% -- \\
+        --model resnet50 --dataset imagenet --data DIR --batch-size 64 --learning-rate 0.1 --epochs 90
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import shlex
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import h5py
+import numpy as np
+
+from heturun.commands import run
+from pipeline.core.shares import proportional_shares
+from pipeline.errors import UserError
+
+HETURUN = (sys.executable, "-m", "heturun")
+SLOWDOWN = 5
+STRAGGLERS = (f"slow:pipeline=0,factor={SLOWDOWN}", f"turns:factor={SLOWDOWN},lasts=10")
+
+# All of them run under the scripts' default schedule, PipeDream.
+VARIANTS = {
+    "all-reduce": "--sync allreduce",
+    "partial reduce": "--sync preduce --overlap-sync",
+    "AD-PSGD": "--sync adpsgd",
+    "local SGD": "--sync local_sgd",
+    "HetPipe": "--pipeline hetpipe",
+    "int8 all-reduce": "--sync ef_sgd --compressor int8",
+}
+MAIN_VARIANTS = {label: VARIANTS[label] for label in ("all-reduce", "partial reduce")}
+PLANNED_SHARES = "all-reduce, planned shares"
+
+VOCABULARY = 1000
+SEQUENCE = 32
+BERT = {
+    "vocab_size": VOCABULARY,
+    "hidden_size": 64,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "intermediate_size": 128,
+    "max_position_embeddings": SEQUENCE,
+    "hidden_dropout_prob": 0,
+    "attention_probs_dropout_prob": 0,
+    "initializer_range": 0.05,
+}
+SHARDS = (
+    f"--train-vocab {VOCABULARY} --seq-length {SEQUENCE} --long-sentences split --masked-lm-prob 0.25 "
+    "--max-predictions 8 --dup-factor 10 --shards 8 --test-shards 1"
+)
+
+
+class Study(NamedTuple):
+    """A training script with its options, and the --target of its comparison."""
+
+    script: str
+    recipe: str
+    target: str
+
+
+# Six workers share two cores, so that a heartbeat can be late.
+LAYOUT = "--placement 2x3 --heartbeat-timeout 120"
+FASHION = f"{LAYOUT} --dataset bench/fashion_models.py:images"
+STUDIES = {
+    "time": Study(
+        "train_resnet.py",
+        f"{FASHION} --model bench/fashion_models.py:paced_perceptron --partition 1,1 --batch-size 128 --epochs 8 "
+        "--learning-rate 0.05 --lr-schedule cosine --warmup-epochs 0.2 --weight-decay 0 --eval-steps 0.05",
+        "acc=88.3%",
+    ),
+    "accuracy": Study(
+        "train_resnet.py",
+        f"{FASHION} --model bench/fashion_models.py:resnet --partition 2,3 --channels-last --batch-size 64 --epochs 5 "
+        "--learning-rate 0.05 --nesterov --lr-schedule linear --warmup-epochs 0.5 --weight-decay 1e-3",
+        "acc=91.6%",
+    ),
+    "bert": Study(
+        "train_bert.py",
+        f"{LAYOUT} --bert-config {shlex.quote(json.dumps(BERT))} --sequence-length {SEQUENCE} --partition 2,0 "
+        "--batch-size 32 --epochs 1 --learning-rate 4e-3 --lr-schedule linear --warmup-steps 100 --eval-steps 0.25",
+        "",  # the loss of word frequencies, which depends on the text
+    ),
+}
+
+
+class Runs(NamedTuple):
+    """One call of `heturun compare`: each variant's options by label, in each scenario, with this many seeds."""
+
+    variants: Mapping[str, str]
+    scenarios: Sequence[str] = ()
+    seeds: int = 1
+
+
+def timed_runs(batch_size: int, pipelines: int, seeds: int) -> list[Runs]:
+    """Return the runs of the study `time`. The planned shares follow the pipelines' speeds at the start."""
+    variants = {label: f"{flags} --batch-size {batch_size}" for label, flags in VARIANTS.items()}
+    main_variants = {label: variants[label] for label in MAIN_VARIANTS}
+    speeds = [1] + [SLOWDOWN] * (pipelines - 1)
+    shares = ",".join(map(str, proportional_shares(batch_size * pipelines, speeds)))
+    scenarios = ("0", *STRAGGLERS)
+    return [
+        Runs(main_variants, scenarios),
+        Runs({PLANNED_SHARES: f"--sync allreduce --batch-size {shares}"}, STRAGGLERS),
+        Runs(variants, scenarios),
+        Runs(main_variants, scenarios, seeds),
+    ]
+
+
+def masked_word_counts(shards: Path, split: str, vocabulary: int) -> np.ndarray:
+    """Count how often each word is to be predicted in the shards of `split`, "training" or "test"."""
+    counts = np.zeros(vocabulary)
+    for path in shards.glob(f"*_{split}_*.hdf5"):
+        with h5py.File(path) as shard:
+            is_prediction = shard["masked_lm_positions"][:] > 0
+            counts += np.bincount(shard["masked_lm_ids"][:][is_prediction], minlength=vocabulary)
+    return counts
+
+
+def loss_of_word_frequencies(shards: Path) -> float:
+    """Return BERT's validation loss if it knew only word frequencies, and tossed a coin for the next sentence."""
+    vocabulary = (shards / "vocab.txt").read_bytes().count(b"\n")
+    training_counts = masked_word_counts(shards, "training", vocabulary) + 1
+    test_counts = masked_word_counts(shards, "test", vocabulary)
+    surprisals = -np.log(training_counts / training_counts.sum())
+    return float(np.average(surprisals, weights=test_counts)) + math.log(2)
+
+
+def prepare_shards(text: Path | None, shards: Path) -> None:
+    """Convert the text, unless an earlier call has."""
+    if any(shards.glob("*_test_*.hdf5")):
+        return
+    if text is None:
+        raise UserError("the study bert needs --text FILE, a megabyte of Wikipedia such as WikiText-2's wiki.test.raw")
+    status = subprocess.call([*HETURUN, "prepare-wiki", "--input", str(text), "--output", str(shards), *SHARDS.split()])
+    if status:
+        raise SystemExit(status)
+
+
+def compare_calls(name: str, options: argparse.Namespace, own_recipe: Sequence[str]) -> list[list[str]]:
+    """Return the arguments of each `heturun compare` of a study. They all add to one report."""
+    study = STUDIES[name]
+    script = [sys.executable, study.script]
+    launcher = ["-w", str(options.workers)]
+    if options.cluster:
+        script = ["python3", study.script]
+        launcher = ["-c", str(options.cluster)]
+    recipe = list(own_recipe) or shlex.split(study.recipe)
+    target = options.target or study.target
+
+    if name == "time":
+        _, plan = run.planned([*launcher, *script, *recipe])
+        batch_parser = argparse.ArgumentParser(allow_abbrev=False)
+        batch_parser.add_argument("--batch-size", type=int, default=128)
+        batch, recipe = batch_parser.parse_known_args(recipe)  # each variant gives its own
+        all_runs = timed_runs(batch.batch_size, plan.placement.num_pipelines, options.seeds)
+    elif name == "accuracy":
+        all_runs = [Runs(VARIANTS)]
+    else:
+        all_runs = [Runs(MAIN_VARIANTS)]
+        if not own_recipe:
+            shards = options.out / "shards"
+            prepare_shards(options.text, shards)
+            recipe += ["--data", str(shards)]
+            baseline = loss_of_word_frequencies(shards)
+            print(f"word frequencies alone have a validation loss of {baseline:.3f}", flush=True)
+            target = target or f"loss={baseline:.3f}"
+
+    calls = []
+    for runs in all_runs:
+        arguments = [*launcher, "--target", target, "--rounds", str(runs.seeds), "--out", str(options.out / name)]
+        for label, flags in runs.variants.items():
+            arguments += ["--run", f"{label}: {flags}"]
+        for scenario in runs.scenarios:
+            arguments += ["--hetero", scenario]
+        calls.append([*arguments, "--", *script, *recipe])
+    return calls
+
+
+def main(argv: Sequence[str]) -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("studies", nargs="+", choices=STUDIES)
+    parser.add_argument("--text", type=Path, help="about a megabyte of Wikipedia, for bert")
+    parser.add_argument("-c", "--cluster", type=Path, help="a cluster file, in place of workers on this machine")
+    parser.add_argument("-w", "--workers", type=int, default=6, help="on this machine (default: 6)")
+    parser.add_argument("--target", metavar="METRIC=VALUE", help="as for heturun compare; needed with options after --")
+    parser.add_argument("--seeds", type=int, default=3, help="of all-reduce and partial reduce, in time (default: 3)")
+    parser.add_argument("--out", type=Path, default=Path("out/time-to-accuracy"), help="gets a report for each study")
+    parser.add_argument("--dry-run", action="store_true", help="print the training commands instead of running them")
+    end = argv.index("--") if "--" in argv else len(argv)
+    options = parser.parse_args(argv[:end])
+    own_recipe = argv[end + 1 :]
+    if own_recipe and not options.target:
+        parser.error("options after -- need a --target, such as acc=75%")
+    try:
+        calls = [call for name in options.studies for call in compare_calls(name, options, own_recipe)]
+    except UserError as error:
+        parser.exit(2, f"{error}\n")
+
+    compare = [*HETURUN, "compare"]
+    if options.dry_run:
+        compare.append("--dry-run")
+    worst_status = 0
+    for arguments in calls:
+        status = subprocess.call([*compare, *arguments])
+        if status not in (0, 1):  # 1: a run failed, which does not concern the others
+            return status
+        worst_status = max(worst_status, status)
+    return worst_status
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

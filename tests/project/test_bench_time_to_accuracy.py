@@ -1,0 +1,72 @@
+"""The runs that bench/time_to_accuracy.py asks for, and its baseline for BERT."""
+
+from __future__ import annotations
+
+import math
+import shlex
+from argparse import Namespace
+from collections import Counter
+
+import h5py
+import pytest
+
+from bench import time_to_accuracy
+from heturun.commands import compare
+from pipeline.cli import parse_bert, parse_resnet
+from tests.helpers.heturun_jobs import ROOT
+
+
+@pytest.fixture
+def runs_of(tmp_path, monkeypatch, capsys):
+    """A study's name -> the options of each run that `heturun compare` would start."""
+    monkeypatch.chdir(ROOT)
+
+    def runs(name, recipe="", cluster=None, target=None):
+        options = Namespace(cluster=cluster, workers=6, target=target, seeds=3, out=tmp_path, text=None)
+        calls = time_to_accuracy.compare_calls(name, options, recipe.split())
+        capsys.readouterr()
+        for arguments in calls:
+            assert compare.main(["--dry-run", *arguments]) == 0
+        script = time_to_accuracy.STUDIES[name].script
+        return [shlex.split(line.partition(script)[2]) for line in set(capsys.readouterr().out.splitlines())]
+
+    return runs
+
+
+@pytest.fixture
+def shards(tmp_path):
+    folder = tmp_path / "shards"
+    folder.mkdir()
+    (folder / "vocab.txt").write_text("[PAD]\na\nb\n")
+    for split, words in {"training": [1, 1, 1, 1, 2], "test": [1, 2]}.items():
+        with h5py.File(folder / f"wiki_{split}_0.hdf5", "w") as shard:
+            shard["masked_lm_ids"] = [[word, 0] for word in words]
+            shard["masked_lm_positions"] = [[3, 0] for _ in words]
+    return folder
+
+
+def batch_sizes(runs):
+    return Counter(flags[flags.index("--batch-size") + 1] for flags in runs)
+
+
+def test_the_timed_study_has_three_seeds_of_two_variants_and_shares_that_follow_the_speeds(runs_of):
+    runs = runs_of("time")
+    assert Counter(parse_resnet(flags).seed for flags in runs) == {0: 6 * 3 + 2, 1: 2 * 3, 2: 2 * 3}
+    assert batch_sizes(runs) == {"128": 30, "35,175,174": 2}
+
+
+def test_the_timed_study_takes_resnet50_imagenet_and_a_cluster(runs_of):
+    recipe = "--model resnet50 --dataset imagenet --batch-size 64"
+    runs = runs_of("time", recipe, cluster="config/w0_w1.yml", target="acc=75%")
+    assert {parse_resnet(flags).model for flags in runs} == {"resnet50"}
+    assert batch_sizes(runs) == {"64": 30, "16,80,80,80": 2}
+
+
+def test_the_other_studies_run_each_variant_once(runs_of, shards):
+    assert [parse_resnet(flags).seed for flags in runs_of("accuracy")] == [0] * 6
+    assert [parse_bert(flags).seed for flags in runs_of("bert")] == [0] * 2
+
+
+def test_the_loss_of_word_frequencies_leaves_out_the_padding(shards):
+    words = -(math.log(5 / 8) + math.log(2 / 8)) / 2  # with one more of each word
+    assert time_to_accuracy.loss_of_word_frequencies(shards) == pytest.approx(words + math.log(2))
