@@ -51,5 +51,5 @@ dependencies:
       - "wandb>=0.22.3"
       - "mlflow-skinny>=3.5"
       - "diffusers>=0.37"
-      - "trl>=0.29"
+      - "trl>=1.20; python_version >= '3.11'"
       - "accelerate>=1.4"

@@ -34,6 +34,8 @@ JOBS = {  # name -> the launcher's flags, the script's, the scenarios; `refused`
 
 
 def launch(directory, launcher_flags, flags, scenarios, **environment):
+    if "sft_then_dpo" in scenarios:
+        pytest.importorskip("trl")
     layout = layout_of(flags)
     command = (sys.executable, after_training.__file__, str(directory), *scenarios)
     flags += f" --batch-size {8 // len(layout.depths)}"

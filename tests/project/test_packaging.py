@@ -43,15 +43,23 @@ def extras() -> list[str]:
 
 
 def test_the_tests_install_every_extra() -> None:
-    missing = set(extras()) - set(project()["project"]["optional-dependencies"]["dev"])
+    installed = {entry.partition(";")[0] for entry in project()["project"]["optional-dependencies"]["dev"]}
+    missing = set(extras()) - installed
     assert missing == {"transformers>=5.15"}  # dev leaves this bound out, so that test-floor can install the lowest
 
 
-def test_the_trainer_extra_installs_a_transformers_that_the_trainer_accepts() -> None:
+@pytest.mark.parametrize(("extra", "included"), [("trl", "trainer"), ("finetune", "trl"), ("finetune", "peft")])
+def test_an_extra_includes_those_that_it_builds_on(extra: str, included: str) -> None:
+    optional = project()["project"]["optional-dependencies"]
+    assert set(optional[included]) <= set(optional[extra])
+
+
+@pytest.mark.parametrize(("extra", "library"), [("trainer", "transformers"), ("trl", "trl")])
+def test_an_extra_installs_a_version_that_the_trainer_accepts(extra: str, library: str) -> None:
     from pipeline.api.hf_trainer.checks import TESTED_VERSIONS  # here, because it imports transformers
 
-    first, _ = TESTED_VERSIONS["transformers"]
-    assert f"transformers>={first}" in project()["project"]["optional-dependencies"]["trainer"]
+    first, _ = TESTED_VERSIONS[library]
+    assert f"{library}>={first}" in project()["project"]["optional-dependencies"][extra]
 
 
 def test_conda_users_get_the_same_dependencies_as_pip_users() -> None:

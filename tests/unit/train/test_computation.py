@@ -224,7 +224,7 @@ def test_a_trainer_s_collator_is_compared_and_its_stream_is_not_consumed(identit
 @pytest.mark.parametrize("name", ["SFT", "DPO"])
 def test_trl_s_trainers_are_compared(identity, name):
     pytest.importorskip("transformers", minversion="5.27")
-    import trl
+    trl = pytest.importorskip("trl")
 
     from datasets import Dataset
 

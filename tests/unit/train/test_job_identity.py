@@ -146,10 +146,10 @@ def test_a_trainer_is_compared_by_its_model_samples_and_arguments(compare: Compa
 
 def test_the_fields_of_a_trl_config_are_compared(compare: Compare) -> None:
     pytest.importorskip("transformers", minversion="5.27")
-    from trl import DPOConfig
+    trl = pytest.importorskip("trl")
 
     def trainer(**options: Any) -> Callable[[], object]:
-        arguments = DPOConfig("a", use_cpu=True, bf16=False, report_to=[], **options)
+        arguments = trl.DPOConfig("a", use_cpu=True, bf16=False, report_to=[], **options)
         return lambda: heturun.Trainer(nn.Linear(2, 2), arguments, train_dataset=[{"x": torch.ones(2)}])
 
     assert compare(trainer(), trainer(dataset_num_proc=3, dataloader_num_workers=1))["problem"] is None
