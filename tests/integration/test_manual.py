@@ -19,15 +19,6 @@ from tests.helpers.netns import two_hosts
 
 pytestmark = [pytest.mark.timeout(1800), pytest.mark.forkable(transformers=True)]
 
-# What the README leaves to the reader. The model's name is also a valid path, so nothing is downloaded.
-README_PRELUDE = """
-import torch
-from transformers import AutoTokenizer
-tokenizer = AutoTokenizer.from_pretrained("distilbert/distilgpt2")
-ids = torch.randint(8, (40, 6), generator=torch.Generator().manual_seed(0))
-rows, held_out = ([{"input_ids": row, "labels": row} for row in part] for part in (ids[:32], ids[32:]))
-"""
-
 
 def blocks(page: str, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```$", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL)
@@ -49,15 +40,19 @@ def run(command: str, directory: Path, enter=lambda argv: argv, options: str = "
 
 
 def test_the_readme_script_trains_and_exports(tmp_path):
-    from tokenizers import Tokenizer, models
+    from tokenizers import Tokenizer, models, pre_tokenizers
     from transformers import AutoModelForCausalLM, GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
 
-    base = GPT2LMHeadModel(GPT2Config(vocab_size=8, n_positions=8, n_embd=8, n_layer=2, n_head=2))
-    words = Tokenizer(models.WordLevel({word: i for i, word in enumerate("abcdefgh")}, unk_token="a"))
-    for each in (base, PreTrainedTokenizerFast(tokenizer_object=words)):
-        each.save_pretrained(tmp_path / "distilbert/distilgpt2")
-    (script,) = blocks("README.md", "python")
-    (tmp_path / "my.py").write_text(README_PRELUDE + script)
+    base = GPT2LMHeadModel(GPT2Config(vocab_size=8, n_positions=16, n_embd=8, n_layer=2, n_head=2))
+    vocabulary = {word: index for index, word in enumerate(["?", "your", "own", "texts", "the", "same", "length", "."])}
+    words = Tokenizer(models.WordLevel(vocabulary, unk_token="?"))
+    words.pre_tokenizer = pre_tokenizers.Whitespace()
+    # The model's name is also a valid path, so nothing is downloaded. Like distilgpt2, it has no pad token.
+    directory = tmp_path / "distilbert/distilgpt2"
+    base.save_pretrained(directory)
+    PreTrainedTokenizerFast(tokenizer_object=words, eos_token=".").save_pretrained(directory)
+    (script,) = [block for block in blocks("README.md", "python") if "heturun.fit" in block]
+    (tmp_path / "my.py").write_text(script)
     shown = re.findall(r"`((?:heturun [^`]*)?python3 my\.py[^`]*)`", (ROOT / "README.md").read_text())
     assert len(shown) == 2
     for command in shown:

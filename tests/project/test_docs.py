@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import runpy
 import shlex
 import sys
 from collections.abc import Callable
@@ -83,6 +84,23 @@ def test_links_lead_to_existing_files_and_headings(page: Path) -> None:
 def test_readme_is_short_and_links_to_the_index() -> None:
     assert len((ROOT / "README.md").read_text().splitlines()) <= 250, "what is for look-up belongs in docs/"
     assert DOCS / "README.md" in linked_files(ROOT / "README.md")
+
+
+def test_the_readme_begins_with_commands_of_the_tested_page_on_fine_tuning() -> None:
+    first_screen = "\n".join((ROOT / "README.md").read_text().splitlines()[:20])
+    install, train = re.findall(r"^(?:pip|heturun) .*", code_lines(first_screen), re.MULTILINE)
+    page = (DOCS / "getting-started" / "fine-tuning.md").read_text()
+    tested = [line.split() for line in code_lines(page).splitlines()]
+    assert install.split() in tested
+    assert train.split() in tested
+
+
+def test_the_readme_shows_the_shipped_device_list() -> None:
+    (code,) = re.findall(r"```python\n([^`]*my_device[^`]*)```", (ROOT / "README.md").read_text())
+    shipped = runpy.run_path(str(ROOT / "device_list.py"))
+    shown = {"rgpu": shipped["rgpu"]}
+    exec(code, shown)
+    assert shown["my_device"] == shipped["my_device"]
 
 
 def test_the_index_links_to_every_page() -> None:

@@ -20,6 +20,8 @@ FEATURES = {
     "test_a_script_gives_the_results_of_the_stock_class[2x1-sft]": ["TRL"],
     "test_an_unchanged_program_has_the_stock_results[heturun-best_model]": ["--trainer"],
     "test_the_trl_command_equals_the_stock_script": ["trl sft", "--config"],
+    "test_chats_become_an_adapter_that_loads_without_heturun": ["examples/finetune_chat.yaml", "--dataset_name"],
+    "test_every_scenario_passes_on_cpus": ["heturun doctor", "--train"],
     "test_a_habit_in_an_own_loop_on_two_stages": ["your own loop", "hooks and state"],
     "test_a_real_fine_tune_equals_a_plain_loop": ["QLoRA", "only its own stage of the weights"],
     "test_an_own_loop_evaluates_predicts_and_saves": ["Metrics, predictions"],
@@ -70,7 +72,7 @@ def listed_features():
 
 
 def test_every_flag_subcommand_and_function_of_the_readme_is_listed():
-    flags = re.findall(r"(?<![\w-])--[a-z][a-z-]+", README)
+    flags = re.findall(r"(?<![\w-])--[a-z][a-z_-]+", README)
     subcommands = re.findall(rf"heturun (?:{'|'.join(COMMANDS)})\b", README)
     functions = re.findall(r"heturun\.\w+", README)
     assert {*flags, *subcommands, *functions} - listed_features() == set()
