@@ -39,7 +39,7 @@ def encoded_rows() -> list[dict[str, torch.Tensor]]:
         image = ImageOps.exif_transpose(Image.open(file)).convert("RGB")
         pixels = pipe.image_processor.preprocess(ImageOps.fit(image, (args.resolution, args.resolution)))
         latents = pipe.vae.encode(pixels).latent_dist.mode() * pipe.vae.config.scaling_factor
-        rows.append({"latents": latents[0], "text": text[0]})
+        rows.append({"latents": latents[0], "text": text[0].float()})
     return rows
 
 

@@ -126,16 +126,41 @@ def adapter_parameters(model: nn.Module) -> Iterator[nn.Parameter]:
 
 def adapters_of(model: nn.Module) -> Iterator[Adapter]:
     """Yield the adapters that peft has added to the model's layers."""
-    peft = sys.modules.get("peft.tuners.tuners_utils")
-    if peft is None:
-        return
-    for tuner in (each for each in model.modules() if isinstance(each, peft.BaseTuner)):
+    for tuner in _tuners_of(model):
         for path, layer in tuner.model.named_modules():
-            for name in tuner.peft_config if isinstance(layer, tuner.tuner_layer_cls) else ():
-                own = {
+            if not isinstance(layer, tuner.tuner_layer_cls):
+                continue
+            for name in tuner.peft_config:
+                parameters = {
                     key: parameter
                     for key, parameter in layer.named_parameters()
                     if key.split(".")[0] != "base_layer" and name in key.split(".")
                 }
-                if own:
-                    yield Adapter(tuner, name, path, layer, own)
+                if parameters:
+                    yield Adapter(tuner, name, path, layer, parameters)
+
+
+def _tuners_of(model: nn.Module) -> Iterator[Any]:
+    """Yield the model's tuners, and stand-ins for those that `add_adapter` has used and discarded."""
+    peft = sys.modules.get("peft.tuners.tuners_utils")
+    if peft is None:
+        return
+    from peft.mapping import PEFT_TYPE_TO_TUNER_MAPPING
+
+    tuners = [module for module in model.modules() if isinstance(module, peft.BaseTuner)]
+    yield from tuners
+    in_tuners = {id(module) for tuner in tuners for module in tuner.modules()}
+    for module in model.modules():
+        configs = vars(module).get("peft_config")
+        if id(module) in in_tuners or not isinstance(configs, dict):
+            continue
+        for name, config in configs.items():
+            kind: Any = PEFT_TYPE_TO_TUNER_MAPPING.get(getattr(config, "peft_type", None))  # type: ignore[arg-type]
+            if kind is None or not issubclass(kind, peft.BaseTuner):
+                continue
+            stand_in = object.__new__(kind)  # its constructor would add the adapter again
+            nn.Module.__init__(stand_in)
+            stand_in.model = module
+            stand_in.peft_config = {name: config}
+            stand_in.active_adapter = name
+            yield stand_in

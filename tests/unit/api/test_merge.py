@@ -84,7 +84,7 @@ def assert_same_weights(path, reference):
     assert_close(load_file(f"{path}/model.safetensors"), load_file(f"{reference}/model.safetensors"), rtol=0, atol=0)
 
 
-@thorough(except_cases=["patterns", "conv1d-dora", "embedding", "bfloat16", "experts"])
+@thorough(except_cases=["conv1d-dora", "embedding", "bfloat16"])
 @pytest.mark.parametrize("case", AS_PEFT)
 def test_the_files_equal_those_of_merge_and_unload(case):
     family, config = AS_PEFT[case]
@@ -142,6 +142,7 @@ def test_a_base_that_torchao_has_quantised_is_merged():
     assert_close(type(base).from_pretrained("merged")(**batch).logits, model.eval()(**batch).logits)
 
 
+@thorough
 def test_a_new_head_and_new_tokens_are_merged():
     pretrained("llama")
     base = hf.AutoModelForSequenceClassification.from_pretrained("base", num_labels=3)
@@ -165,6 +166,7 @@ def test_an_adapter_from_add_adapter_is_exported_and_merged():
         assert_close(type(model).from_pretrained(path)(**batch).logits, model.eval()(**batch).logits)
 
 
+@thorough
 def test_pissa_is_merged_only_into_the_base_that_it_has_changed():
     model = get_peft_model(pretrained("llama"), lora(init_lora_weights="pissa"))
     with pytest.raises(UserError, match="has changed its base model; give a checkpoint"):
