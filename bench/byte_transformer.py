@@ -1,4 +1,4 @@
-"""The training script of `bench/diloco.py loss`: byte_transformer.py TEXT STEPS --seed N [flags], on two replicas."""
+"""A small transformer on two replicas, for `bench/diloco.py`: byte_transformer.py TEXT [flags]."""
 
 from __future__ import annotations
 
@@ -10,7 +10,11 @@ from torch import Tensor, nn
 
 import heturun
 
-CONTEXT, WIDTH, LAYERS, BATCH = 32, 64, 2, 16
+CONTEXT = 32
+WIDTH = 64
+LAYERS = 2
+BATCH = 16
+STEPS = 1536
 
 
 class Transformer(nn.Module):
@@ -35,16 +39,15 @@ def windows(text: Tensor, starts: list[int]) -> list[dict[str, Tensor]]:
 
 
 def main() -> None:
-    path, steps, *flags = sys.argv[1:]
-    torch.manual_seed(int(flags[flags.index("--seed") + 1]))
+    path, *flags = sys.argv[1:]
+    torch.manual_seed(0)  # --seed changes only the order of the samples
     text = torch.frombuffer(bytearray(Path(path).read_bytes()), dtype=torch.uint8).long()
-    model, split = Transformer(), len(text) * 9 // 10
-    train = windows(text, torch.randint(split - CONTEXT, (int(steps) * 2 * BATCH,)).tolist())
+    model = Transformer()
+    split = len(text) * 9 // 10
+    train = windows(text, torch.randint(split - CONTEXT, (STEPS * 2 * BATCH,)).tolist())
     val = windows(text, list(range(split, len(text) - CONTEXT - 1, CONTEXT)))
     options = {"learning_rate": 3e-3, "lr_schedule": "linear", "warmup_ratio": 0.03, "clip_grad_norm": 1.0}
-    result = heturun.fit(model, train, val=val, batch_size=BATCH, epochs=1, argv=flags, **options)
-    if result.is_main:
-        Path("loss").write_text(repr(result.val_loss))
+    heturun.fit(model, train, val=val, batch_size=BATCH, epochs=1, argv=flags, **options)
 
 
 if __name__ == "__main__":

@@ -1,40 +1,57 @@
-"""Blocking DiLoCo, Streaming DiLoCo and SparseLoCo: their use of a slow link, and the loss that they reach.
+"""Synchronisers for slow links: how well they hide a link, the loss that they reach, and how soon.
 
-    python bench/diloco.py link                          about 3 minutes; needs root and Linux
-    python bench/diloco.py loss --text wiki.test.raw     about 8 minutes on two cores
+    python bench/diloco.py link                                            about 3 minutes
+    python bench/diloco.py bytes --text wiki.test.raw                      about 2 minutes per variant and seed
+    python bench/diloco.py lora --text wiki.test.raw                       the same
+    python bench/diloco.py lora --text wiki.test.raw --bandwidth 10mbit    all-reduce takes 5 minutes
 
 `link` runs one emulated replica, with 20 MB of weights and steps of 100 ms, in each of two network namespaces. Busy
 is the replicas' share of the time from the first step to the end of the last round. Bytes are all that crossed the
 link, start-up included. The summed speed is what the replicas would train if neither ever waited.
 
-`loss` trains a two-layer transformer on the bytes of a text, on two replicas, and validates on its last tenth. The runs
-of one seed have the same initial weights and samples.
+`bytes` and `lora` train two replicas under `heturun compare`, so repeating the command resumes it. Their times mean
+something only with --bandwidth, which puts each replica into a namespace. Namespaces need root and Linux.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import shutil
+import subprocess
 import sys
 import tempfile
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from statistics import mean
+from typing import NamedTuple
+
+from huggingface_hub import snapshot_download
 
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from bench.simulate import HETURUN, run_job, training_command  # noqa: E402
-from bench.slow_link import on_both_hosts  # noqa: E402
+from bench.simulate import ENVIRONMENT, HETURUN, run_job, training_command  # noqa: E402
 from tests.helpers.link_delay import delayed  # noqa: E402
 from tests.helpers.netns import NAMES, TwoHosts, two_hosts, why_not  # noqa: E402
 
-FRAGMENTS = "--local-steps 32 --fragments 8 --overlap-steps 3"
+CLUSTER = "nodes: [{host: w0, workers: 1, chief: true}, {host: w1, workers: 1}]"
+LAYOUT = 'from pipeline.placement import rcpu\nmy_device = [[rcpu("w0", 0), rcpu("w1", 0)]]\n'
+LORA_MODEL = "google/bert_uncased_L-2_H-128_A-2"  # that of masked_lora.py
+LOCAL_SGD = "--local-sgd --local-steps 32"
+FRAGMENTS = "--fragments 8 --overlap-steps 3"
+STREAMING = f"{LOCAL_SGD} --outer diloco {FRAGMENTS} --compressor int8"
 VARIANTS = {
-    "blocking DiLoCo": "--local-sgd --outer diloco --local-steps 32",
-    "Streaming DiLoCo": f"--local-sgd --outer diloco {FRAGMENTS} --compressor int8",
-    "SparseLoCo": f"--local-sgd --outer sparseloco {FRAGMENTS}",
+    "all-reduce": "--sync allreduce",
+    "streaming-tuned": f"{STREAMING} --outer-momentum 0.5 --outer-learning-rate 1",
+    "streaming": STREAMING,
+    "blocking": f"{LOCAL_SGD} --outer diloco",
+    "sparseloco": f"{LOCAL_SGD} --outer sparseloco {FRAGMENTS}",
+    "local-sgd": LOCAL_SGD,
+    "choco": "--sync parallel_choco --compressor sign",
 }
+LINK_VARIANTS = ("blocking", "streaming", "sparseloco")
 EQUAL = "--emulate 33,67,20 --pipeline dp"
 LINKS = {
     "equal": EQUAL,
@@ -43,70 +60,122 @@ LINKS = {
 }
 
 
-def use_of_link(net: TwoHosts, flags: str) -> tuple[float, float, int]:
-    """Return the busy share, the share of the summed speeds, and the bytes on the link."""
-    with tempfile.TemporaryDirectory() as name:
-        folder, before = Path(name), net.carried(NAMES[0])
-        run_job(on_both_hosts(net, folder, ["train_resnet.py", *flags.split()]), folder)
-        ranks = json.loads((folder / "out" / "summary.json").read_text(encoding="utf-8"))["ranks"]
-    seconds = max(sum(end - start for start, end in rank["stretches"]) for rank in ranks)
-    summed = sum(rank["samples"] / rank["busy_s"] for rank in ranks)
-    speed = sum(rank["samples"] for rank in ranks) / seconds
-    return mean(rank["busy_s"] for rank in ranks) / seconds, speed / summed, net.carried(NAMES[0]) - before
+class Task(NamedTuple):
+    """A training script, its flags, and a loss 1.5 % above all-reduce's final one on WikiText-2's test text."""
+
+    script: str
+    flags: str
+    target_loss: float
 
 
-def link(options: argparse.Namespace) -> None:
+TASKS = {
+    "bytes": Task("bench/byte_transformer.py", "", 1.962),
+    "lora": Task("bench/masked_lora.py", "--eval-steps 96", 3.47),
+}
+
+
+@contextmanager
+def linked_hosts(bandwidth: str) -> Iterator[TwoHosts]:
+    """Create two hosts whose link has this rate in each direction."""
     if reason := why_not():
         raise SystemExit(f"cannot emulate two hosts: {reason}")
-    names = {"equal": "equal", "slower": "one 3 times slower", "delay": f"{options.delay_ms:g} ms per round trip"}
-    print("| replicas | | busy | of the summed speeds | MB | of the first's bytes |\n|---|---|---:|---:|---:|---:|")
     with two_hosts() as net:
         for host in NAMES:
-            net.limit(host, options.bandwidth)
+            net.limit(host, bandwidth)
+        yield net
+
+
+def cluster_options(net: TwoHosts, folder: Path) -> list[str]:
+    """Write the hosts' cluster file and ssh key to `folder`, and return the launcher's options for them."""
+    cluster = folder / "cluster.yml"
+    cluster.write_text(CLUSTER)
+    # A comparison resumes only with the same options, and the hosts' own directory is new every time.
+    key = shutil.copy(net.key, folder / "key")
+    return ["-c", str(cluster), "-i", str(key)]
+
+
+def placement_options(folder: Path) -> list[str]:
+    """Write a layout with one replica on each host to `folder`, and return the script's options for it."""
+    layout = folder / "layout.py"
+    layout.write_text(LAYOUT)
+    return ["--placement", f"{layout}:my_device"]
+
+
+def use_of_link(net: TwoHosts, flags: str) -> tuple[float, float, int]:
+    """Return the busy share, the share of the summed speeds, and the bytes on the link."""
+    bytes_before = net.carried(NAMES[0])
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        script = training_command(["train_resnet.py", *placement_options(folder), *flags.split()])
+        run_job(net.command(NAMES[0], [*HETURUN, *cluster_options(net, folder), *script]), folder)
+        ranks = json.loads((folder / "out" / "summary.json").read_text(encoding="utf-8"))["ranks"]
+    seconds = max(sum(end - start for start, end in rank["stretches"]) for rank in ranks)
+    summed_speed = sum(rank["samples"] / rank["busy_s"] for rank in ranks)
+    speed = sum(rank["samples"] for rank in ranks) / seconds
+    busy = mean(rank["busy_s"] for rank in ranks) / seconds
+    return busy, speed / summed_speed, net.carried(NAMES[0]) - bytes_before
+
+
+def link(options: argparse.Namespace) -> int:
+    names = {"equal": "equal", "slower": "one 3 times slower", "delay": f"{options.delay_ms:g} ms per round trip"}
+    print("| replicas | | busy | of the summed speeds | MB | of the first's bytes |\n|---|---|---:|---:|---:|---:|")
+    with linked_hosts(options.bandwidth) as net:
         for case in options.cases:
             first = 0
             with delayed(net, options.delay_ms / 2000) if case == "delay" else nullcontext():
-                for name in list(VARIANTS)[options.skip :]:
+                for name in options.variants:
                     busy, speed, sent = use_of_link(net, f"{LINKS[case]} {VARIANTS[name]} --max-steps {options.steps}")
                     first = first or sent
                     cells = f"{busy:.1%} | {speed:.1%} | {sent / 1e6:.1f} | {sent / first:.1%}"
                     print(f"| {names[case]} | {name} | {cells} |", flush=True)
+    return 0
 
 
-def final_loss(options: argparse.Namespace, flags: str, seed: int) -> float:
-    script = ["bench/byte_transformer.py", str(options.text.resolve()), str(options.steps), "--seed", str(seed)]
-    with tempfile.TemporaryDirectory() as name:
-        command = training_command([*script, "--placement", "1x2", *flags.split(), *options.flags.split()])
-        run_job([*HETURUN, "-w", "2", "--launcher", "local", *command], Path(name), limit_s=3600)
-        return float((Path(name) / "loss").read_text())
+def compare(options: argparse.Namespace) -> int:
+    """Train a task with each variant, and return the status of `heturun compare`."""
+    task = TASKS[options.task]
+    out = options.out.resolve() / f"{options.task}-{options.bandwidth or 'local'}"
+    arguments = ["--target", f"loss={options.target_loss}", "--rounds", str(options.seeds), "--out", str(out)]
+    for name in options.variants:
+        arguments += ["--run", f"{name}: {VARIANTS[name]}"]
+    flags = f"--microbatches 1 --heartbeat-timeout 60 {task.flags}"
+    arguments += ["--", *training_command([task.script, str(options.text.resolve()), *flags.split()])]
+    if options.bandwidth is None:
+        arguments += ["--placement", "1x2"]
+        return subprocess.call([*HETURUN, "compare", "-w", "2", "--launcher", "threads", *arguments], env=ENVIRONMENT)
+
+    if options.task == "lora":
+        # The hosts cannot reach the Hub.
+        snapshot_download(LORA_MODEL, allow_patterns=["config.json", "model.safetensors", "vocab.txt"])
+    out.parent.mkdir(parents=True, exist_ok=True)
+    arguments += placement_options(out.parent)
+    with linked_hosts(options.bandwidth) as net:
+        launcher = [*cluster_options(net, out.parent), "--env", "HF_HUB_OFFLINE=1"]
+        return subprocess.call(net.command(NAMES[0], [*HETURUN, "compare", *launcher, *arguments]), env=ENVIRONMENT)
 
 
-def loss(options: argparse.Namespace) -> None:
-    print("| | validation loss by seed | mean | against the first |\n|---|---|---:|---:|")
-    first = 0.0
-    for name, flags in list({"all-reduce": "", **VARIANTS}.items())[options.skip :]:
-        losses = [final_loss(options, flags, seed) for seed in range(options.seeds)]
-        first, by_seed = first or mean(losses), ", ".join(f"{each:.4f}" for each in losses)
-        print(f"| {name} | {by_seed} | {mean(losses):.4f} | {mean(losses) / first - 1:+.1%} |", flush=True)
-
-
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     commands = parser.add_subparsers(required=True)
-    of_link, of_loss = commands.add_parser("link"), commands.add_parser("loss")
-    of_link.add_argument("--bandwidth", default="100mbit", help="link rate, in tc's notation")
-    of_link.add_argument("--delay-ms", type=float, default=80, help="of a round trip, in the case `delay`")
-    of_link.add_argument("--cases", nargs="+", choices=LINKS, default=list(LINKS))
-    of_loss.add_argument("--text", type=Path, required=True, help="a text of about a megabyte")
-    of_loss.add_argument("--seeds", type=int, default=3)
-    of_loss.add_argument("--flags", default="", help="further flags for every run")
-    for command, run, steps in ((of_link, link, 128), (of_loss, loss, 1536)):
-        command.add_argument("--steps", type=int, default=steps, help="updates per run")
-        command.add_argument("--skip", type=int, default=0, metavar="N", help="leave out the first N algorithms")
-        command.set_defaults(run=run)
+    command = commands.add_parser("link")
+    command.add_argument("--bandwidth", default="100mbit", help="link rate, in tc's notation")
+    command.add_argument("--delay-ms", type=float, default=80, help="of a round trip, in the case `delay`")
+    command.add_argument("--cases", nargs="+", choices=LINKS, default=list(LINKS))
+    command.add_argument("--variants", nargs="+", choices=VARIANTS, default=LINK_VARIANTS)
+    command.add_argument("--steps", type=int, default=128, help="updates per run")
+    command.set_defaults(run=link)
+    for name, task in TASKS.items():
+        command = commands.add_parser(name)
+        command.add_argument("--text", type=Path, required=True, help="a text of about a megabyte")
+        command.add_argument("--bandwidth", help="train on two hosts with this link rate, in tc's notation")
+        command.add_argument("--variants", nargs="+", choices=VARIANTS, default=list(VARIANTS))
+        command.add_argument("--target-loss", type=float, default=task.target_loss)
+        command.add_argument("--seeds", type=int, default=1)
+        command.add_argument("--out", type=Path, default=ROOT / "out" / "diloco", help="gets a report for each task")
+        command.set_defaults(run=compare, task=name)
     options = parser.parse_args()
-    options.run(options)
+    return options.run(options)
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())
