@@ -73,10 +73,12 @@ class Padding:
             if value is None:
                 continue
             pads_left = self._pads_left and not name.startswith("decoder_")
-            if self._is_label(name) and inputs and _lengths(sequences) != _lengths(inputs):
-                if self._labels_follow_inputs:
-                    raise _labels_do_not_follow(name, sequences, inputs)
-                pads_left = False  # they are a decoder's targets
+            if self._is_label(name):
+                labelled_ids = _ids_labelled_by(name, rows)
+                if _lengths(sequences) != _lengths(labelled_ids):
+                    if labelled_ids and self._labels_follow_inputs and name in ("label", "labels"):
+                        raise _labels_do_not_follow(name, sequences, labelled_ids)
+                    pads_left = False  # they are a decoder's targets
             longest = max(_lengths(sequences))
             for row, sequence in zip(padded_rows, sequences, strict=True):
                 missing = longest - len(sequence)
@@ -134,8 +136,16 @@ def _unequal_sequences(rows: Sequence[Mapping[str, Any]]) -> dict[str, list[Tens
             continue
         if isinstance(name, str) and all(sequence.dim() == 1 for sequence in sequences):
             dtype = max(sequences, key=len).dtype  # an empty list has become a tensor of floats
-            columns[name] = [sequence.to(dtype) for sequence in sequences]
+            columns[name] = [sequence if len(sequence) else sequence.to(dtype) for sequence in sequences]
     return columns
+
+
+def _ids_labelled_by(name: str, rows: Sequence[Mapping[str, Any]]) -> list[Any]:
+    """Return the token ids beside a column of labels, such as `chosen_input_ids` for `chosen_labels`; [] if none."""
+    for column in (name.removesuffix("labels") + "input_ids", "input_ids"):
+        if column in rows[0]:
+            return [row[column] for row in rows]
+    return []
 
 
 def _lengths(sequences: Sequence[Any]) -> list[int]:

@@ -87,7 +87,7 @@ def accuracy_on_the_tickets(classify):
 def test_chats_become_an_adapter_that_loads_without_heturun(tmp_path):
     pytest.importorskip("trl")
     base = save_tiny(hf.LlamaForCausalLM)
-    run_command("trl sft", "--model_name_or_path tiny --eval_strategy epoch")
+    run_command("trl sft", "--model_name_or_path tiny --eval_strategy epoch --save_strategy epoch --save_total_limit 1")
     chat = run_snippet("tuned-chat")["chat"]
     (state,) = tmp_path.glob("tuned-chat/checkpoint-*/trainer_state.json")
     logged_loss = json.loads(state.read_text())["log_history"][-1]["eval_loss"]

@@ -137,6 +137,12 @@ def test_a_loss_of_the_users_gets_the_batch_of_transformers_collator(side):
     assert_close(batch, dict(hf.DataCollatorForTokenClassification(encoder)(rows)))
 
 
+def test_a_decoders_targets_are_padded_on_the_right():
+    rows = [{"input_ids": [2, 3, 4], "labels": labels} for labels in ([], [2], [3, 4])]
+    batch = Collator(None, processing_class=tokenizer(padding_side="left"))(rows, [0, 1, 2])
+    assert_close(batch["labels"], torch.tensor([[-100, -100], [2, -100], [3, 4]]))
+
+
 def test_unused_columns_that_cannot_be_stacked_are_left_out():
     source = {"text": "a", "messages": [{"role": "user"}]}
     rows = [{**row, **source, "ner_tags": row["input_ids"][1:]} for row in TOKENS[:2]]
