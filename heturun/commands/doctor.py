@@ -14,11 +14,12 @@ EPILOG = "It checks this machine, every host in the cluster file, and the links 
 
 
 def main(argv: Sequence[str]) -> int:
-    """Print the findings; return 1 if any needs fixing, else 0."""
+    """Print the findings; return 1 if any needs fixing or the training check fails, else 0."""
     parser = subcommand_parser(
-        "doctor", usage="heturun doctor [-c FILE.yml] [-i KEYFILE]", about=__doc__, epilog=EPILOG
+        "doctor", usage="heturun doctor [--train] [-c FILE.yml] [-i KEYFILE]", about=__doc__, epilog=EPILOG
     )
     add = parser.add_argument
+    add("--train", action="store_true", help="also train tiny models, and compare with plain PyTorch and Trainer")
     add("-c", "--config", type=Path, metavar="FILE.yml", help="cluster file (default: this machine alone)")
     add("-i", "--identity", type=Path, metavar="KEYFILE", help="ssh private key for remote hosts")
     add("--timeout", type=float, default=6.0, metavar="S", help="seconds for a host to answer (default: 6)")
@@ -35,7 +36,14 @@ def main(argv: Sequence[str]) -> int:
 
     cluster = this_machine(workers=1, servers=0) if options.config is None else load_cluster(options.config)
     directory = working_directory()
-    seen, roads, nccl = examine(cluster, identity=options.identity, directory=directory, within_s=options.timeout)
-    found = findings(seen, roads, directory=directory, nccl=nccl)
-    print(*found, sep="\n", flush=True)
-    return 1 if any(finding.remedy for finding in found) else 0
+    hosts, links, nccl = examine(
+        cluster, identity=options.identity, directory=directory, within_s=options.timeout, with_inventory=options.train
+    )
+    all_findings = findings(hosts, links, directory=directory, nccl=nccl)
+    print(*all_findings, sep="\n", flush=True)
+    if options.train:
+        from heturun.doctor.training.launch import check_training
+
+        if not check_training(cluster, hosts, identity=options.identity):
+            return 1
+    return 1 if any(finding.remedy for finding in all_findings) else 0

@@ -38,6 +38,7 @@ def run_heturun(argv: Sequence[str], log: Path, *, printed: Callable[[str], obje
         try:
             while (status := _wait(process, POLL_S)) is None:
                 printed(reader.read())
+            printed(reader.read())
             return 128 - status if status < 0 else status
         finally:
             if process.poll() is None:

@@ -8,7 +8,7 @@ import platform
 import resource
 import shutil
 import socket
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from heturun.agent.main import advertised_address
@@ -69,6 +69,22 @@ class HostInfo:
         capabilities = list(filter(None, map(nvidia.parse_version, self.capabilities)))
         problem = nvidia.wheel_problem(self.cuda, self.driver, capabilities)
         return problem and f"{problem}; {nvidia.wheel_remedy(self.driver, capabilities)}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Inventory:
+    """What a process that has imported torch finds on a host, in the environment of a worker.
+
+    Attributes:
+        gpus: the names of those that torch can use.
+        problem: why the host cannot train on all its GPUs, or at all.
+        versions: of the installed libraries, by name.
+    """
+
+    gpus: list[str] = field(default_factory=list)
+    vendor: str = ""
+    problem: str = ""
+    versions: dict[str, str] = field(default_factory=dict)
 
 
 def look(*, address: str | None, interface: str | None, connected: str, directory: str) -> HostInfo:

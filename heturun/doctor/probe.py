@@ -17,6 +17,7 @@ from typing import Any
 from heturun.doctor.host_info import look
 from heturun.doctor.link_benchmark import Responder, measure
 from heturun.launch.backends.launchers import isolated_command
+from pipeline.selfcheck.scenarios import RESULT_MARK
 
 MARK = "heturun-probe "  # prefixes every reply, since a shell's start-up files may print too
 
@@ -43,6 +44,8 @@ def _reply(request: dict[str, Any], responder: Responder, token: bytes) -> dict[
             return {"port": free.getsockname()[1]}
     if kind == "nccl":
         return {"error": run_ranks(**request)}
+    if kind == "inventory":
+        return take_inventory(**request)
     if kind == "link":
         try:
             return measure(request["address"], request["port"], token)._asdict()
@@ -56,6 +59,30 @@ def _connected_by_ssh() -> str:
     """Return the address by which ssh reached this host."""
     fields = os.environ.get("SSH_CONNECTION", "").split()  # their address and port, ours
     return fields[2] if len(fields) == 4 else "127.0.0.1"
+
+
+def take_inventory(*, env: Mapping[str, str | None], directory: str, timeout_s: float) -> dict[str, Any]:
+    """Return the fields of this host's `Inventory`. `env` has a job's variables; None unsets one."""
+    variables = {name: value for name, value in {**os.environ, **env}.items() if value is not None}
+    try:
+        done = subprocess.run(
+            [sys.executable, "-m", "heturun.preload", "-m", "pipeline.selfcheck.inventory"],
+            cwd=directory,
+            env=variables,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            errors="replace",
+            timeout=timeout_s,
+        )
+    except subprocess.TimeoutExpired:
+        return {"problem": f"torch has not listed the GPUs after {timeout_s:g} s; check their driver"}
+    except OSError as error:
+        return {"problem": f"Python cannot start in {directory}: {error.strerror}"}
+    for line in done.stdout.splitlines():
+        if line.startswith(RESULT_MARK):
+            return dict(json.loads(line.removeprefix(RESULT_MARK)))
+    error_lines = done.stderr.strip().splitlines() or [f"exit status {done.returncode}"]
+    return {"problem": f"listing the GPUs has failed: {error_lines[-1][:MAX_ERROR_LENGTH]}"}
 
 
 def run_ranks(

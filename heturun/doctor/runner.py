@@ -7,25 +7,27 @@ import os
 import secrets
 import shlex
 import subprocess
+import sys
 import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
 from heturun.agent.main import LOOPBACK, interface_address
-from heturun.doctor.host_info import HostInfo
+from heturun.doctor.host_info import HostInfo, Inventory
 from heturun.doctor.link_benchmark import TOKEN_BYTES, LinkSpeed, rounds
 from heturun.doctor.probe import MARK
 from heturun.launch import hosts
 from heturun.launch.backends import ssh
 from heturun.launch.backends.launchers import isolated_command
 from heturun.launch.cluster_config import Cluster, Node
+from heturun.launch.process_plan import common_environment
 from pipeline.core.clock_offset import HostClock, estimate_offset
 from pipeline.errors import UserError
 
@@ -33,6 +35,7 @@ CONNECT_S = 5  # for ssh
 LINK_S = 6.0  # for one link: two connections, the echoes and the bandwidth test
 CLOCKS = 3
 NCCL_TIMEOUT_S = 120  # includes importing torch once per GPU
+INVENTORY_TIMEOUT_S = 120  # includes importing torch
 NCCL_VARIABLES = ("NCCL_", "TORCH_NCCL_", "LD_LIBRARY_PATH")  # passed on from here, as in a job
 
 
@@ -48,6 +51,7 @@ class HostReport:
         facts: None if the host was unreachable; `trouble` then has ssh's error.
         skew_s, unsure_s: how far its clock is ahead of this machine's, and the uncertainty of that.
         port: where its link responder listens.
+        inventory: only if it was asked for, and the host has workers.
     """
 
     node: Node
@@ -57,6 +61,7 @@ class HostReport:
     skew_s: float = 0.0
     unsure_s: float = 0.0
     port: int = 0
+    inventory: Inventory | None = None
 
 
 class LinkResult(NamedTuple):
@@ -128,13 +133,14 @@ class Probe:
 
 
 def examine(
-    cluster: Cluster, *, identity: Path | None, directory: str, within_s: float
+    cluster: Cluster, *, identity: Path | None, directory: str, within_s: float, with_inventory: bool = False
 ) -> tuple[list[HostReport], list[LinkResult], list[NcclResult]]:
     """Probe a cluster's hosts and this machine, then test the links and NCCL between those that replied.
 
     Args:
         directory: the job's working directory.
         within_s: the time limit for a host's report.
+        with_inventory: also ask torch on each host, which takes seconds.
     """
     here = [node for node in cluster.nodes if hosts.is_here(node.host, node.address)]
     nodes = [*cluster.nodes, *([] if here else [Node(host=hosts.LOCAL)])]
@@ -156,6 +162,8 @@ def examine(
                 return HostReport(node=node, here=is_local, trouble=str(error))
 
         reports = list(pool.map(visit, nodes))
+        if with_inventory:
+            reports = list(pool.map(lambda report: _with_inventory(report, probes, cluster, directory), reports))
         env = {name: value for name, value in os.environ.items() if name.startswith(NCCL_VARIABLES)} | dict(cluster.env)
         return reports, _measure_links(reports, probes, pool.map), check_nccl(reports, probes, pool.map, env=env)
 
@@ -248,6 +256,22 @@ def _report(probe: Probe, node: Node, own: str | None, directory: str, within_s:
     return HostReport(
         node=node, here=own is not None, facts=facts, skew_s=skew_s, unsure_s=unsure_s, port=reply["port"]
     )
+
+
+def _with_inventory(report: HostReport, probes: Mapping[str, Probe], cluster: Cluster, directory: str) -> HostReport:
+    if report.facts is None or not report.node.workers:
+        return report
+    env = common_environment(
+        os.environ, cluster=cluster, given={}, timeout_s=None, own_bin=os.path.dirname(sys.executable)
+    )
+    if report.node.gpus == 0:  # the cluster file leaves them out, so it does not matter whether they work
+        env |= {"CUDA_VISIBLE_DEVICES": "-1", "HIP_VISIBLE_DEVICES": "-1"}
+    request = {"env": env, "directory": directory, "timeout_s": INVENTORY_TIMEOUT_S}
+    try:
+        reply = probes[report.node.host].ask("inventory", within_s=INVENTORY_TIMEOUT_S + LINK_S, **request)
+    except ProbeError as error:
+        reply = {"problem": str(error)}
+    return replace(report, inventory=Inventory(**reply))
 
 
 def _clock(probe: Probe, within_s: float) -> HostClock:

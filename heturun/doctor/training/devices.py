@@ -1,0 +1,59 @@
+"""Choose the devices of the training check from the hosts' inventories, and say what cannot be tried on them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import chain, zip_longest
+
+from heturun.doctor.host_info import Inventory
+from heturun.launch.cluster_config import Cluster
+from pipeline.cluster.nvidia import parse_version
+from pipeline.placement import Device, rcpu, rgpu
+from pipeline.selfcheck.scenarios import OLDEST_VERSIONS, Scenario
+
+
+def choose_devices(cluster: Cluster, inventories: Mapping[str, Inventory]) -> list[Device]:
+    """Return each host's GPUs, as far as a cluster file allows, or else its CPU.
+
+    The hosts take turns, so that neighbouring stages use the network.
+    """
+    by_host = []
+    for host, inventory in inventories.items():
+        node = cluster.node(host)
+        count = len(inventory.gpus)
+        if cluster.from_file:
+            count = min(count, node.workers)
+        if node.gpus is not None:
+            count = min(count, node.gpus)
+        gpus = [rgpu(host, index) for index in range(count)]
+        by_host.append(gpus or [rcpu(host, 0)])
+    return [device for device in chain(*zip_longest(*by_host)) if device is not None]
+
+
+def why_no_nccl(devices: Sequence[Device], inventories: Mapping[str, Inventory]) -> str:
+    """Return why a job on these devices does not use NCCL, or "" if it must."""
+    if len(devices) < 2 or any(device.kind == "cpu" for device in devices):
+        return "needs two GPUs, and one on every host"
+    if len({inventory.vendor for inventory in inventories.values()}) > 1:
+        return "it cannot join NVIDIA and AMD GPUs"
+    if not all("NCCL" in inventory.versions for inventory in inventories.values()):
+        return "torch was built without it"
+    return ""
+
+
+def why_not_tried(scenario: Scenario, devices: Sequence[Device], inventories: Mapping[str, Inventory]) -> str:
+    """Return what a scenario lacks here, or ""."""
+    if scenario.needs_gpus and any(device.kind == "cpu" for device in devices):
+        return "needs a GPU on every host"
+    if scenario.needs_one_host and len(inventories) > 1:
+        return "needs one file system; run the check without -c too"
+    for host, inventory in inventories.items():
+        requirements = []
+        for library in scenario.libraries:
+            installed = parse_version(inventory.versions.get(library))
+            major, minor = OLDEST_VERSIONS[library]
+            if installed is None or installed < (major, minor):
+                requirements.append(f"'{library}>={major}.{minor}'")
+        if requirements:
+            return f"on {host}, pip install {' '.join(requirements)}"
+    return ""

@@ -1,0 +1,112 @@
+"""The report of the training check: a line for each scenario as it ends, then memory, warnings, errors and a total."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from heturun.compare.runner import last_line
+from pipeline.placement import Device
+from pipeline.selfcheck.scenarios import RESULT_MARK, SCENARIOS
+
+PASSED = "passed"
+FAILED = "FAILED"
+NOT_TRIED = "not tried"
+EXCERPT_LINES = 80
+_TITLE_WIDTH = max(len(scenario.help) for scenario in SCENARIOS.values())
+
+
+class Report:
+    """Prints the verdicts as they come.
+
+    Attributes:
+        pending: the scenarios that have no verdict yet, in their order.
+    """
+
+    def __init__(self, devices: Sequence[Device]) -> None:
+        self.pending = list(SCENARIOS)
+        self._devices = devices
+        self._counts = Counter[str]()
+        self._peak_bytes = Counter[str]()  # by GPU
+        self._other_contexts: dict[str, list[int] | None] = {}  # by GPU
+        self._warnings: list[str] = []
+        self._output: list[str] = []  # of the workers, since the last verdict
+        self._excerpts: list[str] = []
+        self._partial_line = ""
+
+    @property
+    def has_passed(self) -> bool:
+        return self._counts[PASSED] > 0 and self._counts[FAILED] == 0
+
+    def add(self, verdict: str, title: str, detail: str) -> None:
+        """Print and count one line."""
+        self._counts[verdict] += 1
+        print(f"{verdict:<9}  {title:<{_TITLE_WIDTH}}  {detail}", flush=True)
+
+    def add_scenario(self, verdict: str, name: str, detail: str) -> None:
+        self.pending.remove(name)
+        self._output.clear()
+        self.add(verdict, SCENARIOS[name].help, detail)
+
+    def add_crash(self, status: int) -> None:
+        """Charge the end of a launch to the scenario that was running."""
+        error = last_line("\n".join(self._output))
+        detail = f"status {status}: {error}"
+        if self.pending:
+            self._keep_output(SCENARIOS[self.pending[0]].help)
+            self.add_scenario(FAILED, self.pending[0], detail)
+        else:
+            self._keep_output("ending the job")
+            self.add(FAILED, "ending the job", detail)
+
+    def read(self, text: str) -> None:
+        """Take in more of a launch's output, which may end within a line."""
+        *lines, self._partial_line = (self._partial_line + text).split("\n")
+        for line in lines:
+            _, mark, message = line.partition(RESULT_MARK)
+            if mark:
+                self._handle(json.loads(message))
+                continue
+            self._output.append(line)
+            warning = line.partition("warning: ")[2]
+            if warning and warning not in self._warnings:
+                self._warnings.append(warning)
+
+    def _handle(self, message: Mapping[str, Any]) -> None:
+        if "gpu" in message:
+            gpu = message["gpu"]
+            self._peak_bytes[gpu] = max(self._peak_bytes[gpu], message["peak_bytes"])
+            self._other_contexts[gpu] = message["other_contexts"]
+            return
+        name = message["scenario"]
+        scenario = SCENARIOS[name]
+        if "reference_error" in message:
+            self._keep_output(scenario.help)
+            self.add_scenario(NOT_TRIED, name, f"it fails without heturun too: {message['reference_error']}")
+            return
+        layout = scenario.layout(self._devices)
+        difference = message["difference"]
+        detail = f"{layout.num_stages}x{layout.num_pipelines}, off by {difference:.1e} (limit {scenario.tolerance:g})"
+        if difference <= scenario.tolerance:
+            self.add_scenario(PASSED, name, detail)
+        else:
+            self.add_scenario(FAILED, name, f"{detail} in {message['tensor']}")
+
+    def _keep_output(self, title: str) -> None:
+        self._excerpts += ["", f"--- last output of {title}", *self._output[-EXCERPT_LINES:]]
+
+    def finish(self, seconds: float) -> None:
+        """Print what follows the verdicts."""
+        lines = []
+        for gpu, peak_bytes in sorted(self._peak_bytes.items()):
+            contexts = self._other_contexts[gpu]
+            others = "unknown" if contexts is None else ", ".join(map(str, contexts))
+            lines.append(f"{gpu}: peak memory {peak_bytes / 1e6:.0f} MB; contexts on other GPUs: {others or 'none'}")
+        lines += [f"warning: {warning}" for warning in self._warnings]
+        lines += self._excerpts
+        total = ", ".join(f"{self._counts[verdict]} {verdict.lower()}" for verdict in (PASSED, FAILED, NOT_TRIED))
+        gpus = f"{len(self._peak_bytes)} GPU(s)" if self._peak_bytes else "no GPU"
+        lines += ["", f"{total}, in {seconds:.0f} s; {gpus} trained. To report this, attach all of it to an issue."]
+        print(*lines, sep="\n", flush=True)

@@ -1,0 +1,95 @@
+"""PipeDream, alone and with partial reduce, against its recurrence in plain PyTorch."""
+
+from __future__ import annotations
+
+import copy
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+from typing_extensions import override
+
+from pipeline.selfcheck.experiment import (
+    LEARNING_RATE,
+    Experiment,
+    Outcome,
+    fit_with_sgd,
+    trained_weights,
+    updates_between,
+)
+
+WIDTH = 32
+LAYERS_PER_STAGE = 2
+STEPS = 12  # enough to fill a deep pipeline
+
+
+class ResidualNetwork(nn.Module):
+    """A regression model with the same weights every time."""
+
+    def __init__(self, num_stages: int) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS_PER_STAGE * num_stages))
+
+    @override
+    def forward(self, inputs: Tensor, labels: Tensor) -> dict[str, Tensor]:
+        hidden = inputs
+        for layer in self.layers:
+            hidden = hidden + layer(hidden).tanh()
+        return {"loss": (hidden - labels).square().mean()}
+
+
+class AdditiveNetwork(ResidualNetwork):
+    """A model whose gradients do not depend on its weights."""
+
+    @override
+    def forward(self, inputs: Tensor, labels: Tensor) -> dict[str, Tensor]:
+        hidden = inputs
+        for layer in self.layers:
+            hidden = hidden + layer(inputs)
+        return {"loss": (hidden * labels).mean()}
+
+
+class PipeDream(Experiment):
+    """Stage s of S takes its gradients at weights that are S - 1 - s updates old."""
+
+    flags = "--pipeline pipedream"
+    network = ResidualNetwork
+
+    @override
+    def reference(self) -> Outcome:
+        model = self.network(self.num_stages).to(self.device)
+        versions = []
+        for step, batch in enumerate(DataLoader(self._rows(), self.global_batch_size)):  # type: ignore[arg-type, var-annotated]
+            versions.append(copy.deepcopy(model))
+            stale_model = copy.deepcopy(model)
+            for index in range(len(model.layers)):
+                delay = self.num_stages - 1 - index // LAYERS_PER_STAGE
+                stale_model.layers[index] = versions[max(step - delay, 0)].layers[index]
+            loss = stale_model(batch["inputs"].to(self.device), batch["labels"].to(self.device))["loss"]
+            gradients = torch.autograd.grad(loss, list(stale_model.parameters()))
+            for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+                parameter.detach().sub_(gradient, alpha=LEARNING_RATE)
+        return Outcome(updates_between(trained_weights(versions[0]), trained_weights(model)), {})
+
+    @override
+    def run(self) -> Outcome:
+        model = self.network(self.num_stages)
+        initial = trained_weights(model)
+        result = fit_with_sgd(model, self._rows(), partition=[LAYERS_PER_STAGE] * self.num_stages)
+        return Outcome(updates_between(initial, result.weights), {})
+
+    def _rows(self) -> list[dict[str, Tensor]]:
+        generator = torch.Generator().manual_seed(1)
+        pairs = torch.randn(STEPS * self.global_batch_size, 2, WIDTH, generator=generator)
+        return [{"inputs": inputs, "labels": labels} for inputs, labels in pairs]
+
+
+class PartialReduce(PipeDream):
+    """Timing decides which replica takes a batch and which ones average, but every average must keep their mean.
+
+    With gradients that do not depend on the weights, that mean ends as under all-reduce.
+    """
+
+    flags = "--pipeline pipedream --preduce --heartbeat-timeout 30"
+    network = AdditiveNetwork

@@ -1,0 +1,106 @@
+"""The scenarios of `heturun doctor --train`, and their layouts on a list of devices."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import cycle, islice
+from typing import Literal
+
+from pipeline.core.registry import RegistryEntry
+from pipeline.placement import Device, Placement
+
+RESULT_MARK = "heturun-check "  # precedes the JSON in a line of output that is meant for the launcher
+MICROBATCHES = 2
+# Library -> its oldest release that the scenarios work with, as in the extras of pyproject.toml.
+OLDEST_VERSIONS = {
+    "transformers": (5, 15),
+    "accelerate": (1, 4),
+    "peft": (0, 18),
+    "trl": (0, 29),
+    "bitsandbytes": (0, 50),
+}
+_TRAINER = ("transformers", "accelerate")
+_QLORA = ("accelerate", "peft", "bitsandbytes")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scenario(RegistryEntry):
+    """One comparison; `entry_point` names its `Experiment`.
+
+    Attributes:
+        spreads_over: what it needs several of.
+        tolerance: the largest result of `experiment.largest_difference` that passes.
+        libraries: those of `OLDEST_VERSIONS` that it needs.
+    """
+
+    spreads_over: Literal["stages", "replicas", "both"] = "stages"
+    tolerance: float = 1e-3
+    libraries: tuple[str, ...] = ()
+    needs_gpus: bool = False
+    needs_one_host: bool = False
+
+    def layout(self, devices: Sequence[Device]) -> Placement:
+        """Return a layout on all of `devices`. Rank r has device r; further ranks share them in the same order."""
+        workers = max(len(devices), 2)
+        if self.spreads_over == "replicas":
+            stages = 1
+        elif self.spreads_over == "stages":
+            stages = next(divisor for divisor in range(2, workers + 1) if workers % divisor == 0)
+        else:
+            stages = 2
+            workers = max(workers + workers % 2, 4)
+        is_shared = workers > len(devices)
+        by_rank = [replace(device, shared=is_shared) for device in islice(cycle(devices), workers)]
+        return Placement.of_pipelines("check", [by_rank[first : first + stages] for first in range(0, workers, stages)])
+
+
+SCENARIOS = {
+    # This one is first, since it may need further workers, which then leave.
+    "preduce": Scenario(
+        entry_point="pipeline.selfcheck.asynchronous:PartialReduce",
+        help="PipeDream with partial reduce",
+        spreads_over="both",
+    ),
+    "pipedream": Scenario(entry_point="pipeline.selfcheck.asynchronous:PipeDream", help="PipeDream's stale weights"),
+    "1f1b": Scenario(entry_point="pipeline.selfcheck.with_fit:Fit", help="fit: 1F1B"),
+    "allreduce": Scenario(
+        entry_point="pipeline.selfcheck.with_fit:Fit", help="fit: all-reduce", spreads_over="replicas"
+    ),
+    "v": Scenario(entry_point="pipeline.selfcheck.with_fit:ChunkedV", help="fit: V schedule, chunked loss"),
+    "bfloat16": Scenario(
+        entry_point="pipeline.selfcheck.with_fit:Bfloat16", help="fit: bfloat16 weights", tolerance=0.25
+    ),
+    "qlora": Scenario(
+        entry_point="pipeline.selfcheck.with_fit:Qlora", help="fit: QLoRA, generate", tolerance=0.05, libraries=_QLORA
+    ),
+    "trainer": Scenario(
+        entry_point="pipeline.selfcheck.with_trainer:Float32", help="Trainer: float32, evaluation", libraries=_TRAINER
+    ),
+    "resume": Scenario(
+        entry_point="pipeline.selfcheck.with_trainer:Resume",
+        help="Trainer: resume",
+        libraries=_TRAINER,
+        needs_one_host=True,
+    ),
+    "fp16": Scenario(
+        entry_point="pipeline.selfcheck.with_trainer:MixedFp16",
+        help="Trainer: fp16",
+        tolerance=0.03,
+        libraries=_TRAINER,
+        needs_gpus=True,
+    ),
+    "bf16": Scenario(
+        entry_point="pipeline.selfcheck.with_trainer:MixedBf16",
+        help="Trainer: bf16, TF32",
+        tolerance=0.05,
+        libraries=_TRAINER,
+    ),
+    # This one is last, since --trainer leaves the process without a stock Trainer.
+    "sft": Scenario(
+        entry_point="pipeline.selfcheck.with_trainer:QuantisedSft",
+        help="--trainer: SFTTrainer, 4 bits, paged AdamW",
+        tolerance=0.15,
+        libraries=tuple(OLDEST_VERSIONS),
+    ),
+}

@@ -1,0 +1,69 @@
+"""`heturun doctor --train` on CPUs, on two hosts and on the simulated GPU, and with planted faults."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+
+import pytest
+
+from pipeline.selfcheck.scenarios import SCENARIOS
+from tests.conftest import thorough
+from tests.helpers.heturun_jobs import clean_environment
+from tests.helpers.netns import two_hosts
+from tests.helpers.training_check import NO_GPUS, ON_CPUS, check_command, run_check, verdicts
+from tests.simulated_gpu.support import require_support
+
+pytestmark = pytest.mark.timeout(900)
+HELPERS = "from tests.helpers import training_check; training_check"
+
+
+@pytest.mark.forkable(transformers=True)
+def test_every_scenario_passes_on_cpus(tmp_path):
+    done = run_check(tmp_path)
+    assert verdicts(done.stdout) == ON_CPUS, done.stdout
+    assert "11 passed, 0 failed, 2 not tried" in done.stdout and "no GPU trained" in done.stdout
+    assert done.returncode == ("WRONG" in done.stdout)  # such as a container's small /dev/shm
+    assert not list(tmp_path.iterdir())
+
+
+@thorough
+@pytest.mark.parametrize("gpus", [1, 2, 3])
+def test_every_scenario_passes_on_simulated_gpus(tmp_path, gpus):
+    require_support()
+    done = run_check(tmp_path, prepare=f"{HELPERS}.simulate_gpus({gpus})")
+    assert verdicts(done.stdout) == dict.fromkeys(SCENARIOS, "passed"), done.stdout
+    assert " 0 failed" in done.stdout and f"{gpus} GPU(s) trained" in done.stdout, done.stdout
+    assert ("not tried  training over NCCL" in done.stdout) == (gpus == 1)
+
+
+@thorough
+def test_a_crash_and_a_slightly_wrong_gradient_fail_their_scenarios_alone(tmp_path):
+    done = run_check(tmp_path, "pipedream", "1f1b", "allreduce", "trainer", prepare=f"{HELPERS}.plant_faults()")
+    expected = {"pipedream": "FAILED", "1f1b": "FAILED", "allreduce": "passed", "trainer": "FAILED"}
+    assert verdicts(done.stdout) == expected, done.stdout
+    assert done.returncode == 1
+    assert re.search(r"FAILED +PipeDream.*RuntimeError: an illegal memory access", done.stdout), done.stdout
+    assert re.search(r"FAILED +fit: 1F1B.* in model\.", done.stdout), done.stdout
+
+
+@thorough
+def test_gpus_that_torch_cannot_use_are_a_failure(tmp_path):
+    done = run_check(tmp_path, prepare="from pipeline.cluster import nvidia; nvidia.count_gpus = lambda *_: 2")
+    assert done.returncode == 1
+    assert re.search(r"FAILED +the devices of localhost .*pip install", done.stdout), done.stdout
+    assert set(verdicts(done.stdout).values()) == {"not tried"}
+
+
+@thorough
+def test_the_scenarios_cross_the_hosts_of_a_cluster_file(tmp_path):
+    (tmp_path / "two.yml").write_text("nodes:\n  - {host: w0, workers: 1}\n  - {host: w1, workers: 1, chief: true}\n")
+    with two_hosts() as net:
+        command = [*check_command(), "-c", "two.yml", "-i", str(net.key)]
+        streams = {"text": True, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        process = net.run_in("w0", command, cwd=tmp_path, env=clean_environment(**NO_GPUS), **streams)
+        report, _ = process.communicate(timeout=800)
+        assert net.wait_until_empty(within_s=10.0) == {}
+    assert "devices: the CPUs of w0, the CPUs of w1" in report, report
+    assert verdicts(report) == {**ON_CPUS, "resume": "not tried"}, report
+    assert " 0 failed" in report, report
