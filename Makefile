@@ -6,8 +6,7 @@
 # make test-all     also run the long tests, such as 20 s (HETURUN_CHAOS_S) of random faults under each synchroniser
 # make test-floor   install the lowest declared version of every dependency on the lowest Python, in .venv-floor; run the
 #                   unit tests and a job of each kind there
-# make test-gpu     compare training jobs on this machine's GPUs with its CPUs, then run bench/gpu.py; writes
-#                   out/gpu-report.md. GPU_ARGS=--quick runs fewer jobs, GPU_ARGS=--help lists the options
+# make test-gpu     run `heturun doctor --train` on this machine's GPUs, then bench/gpu.py; fails without a GPU
 # make check        check formatting, lint and types
 # make tables       regenerate the tables in docs/ from the code
 # make docs         build the manual as a searchable site, out/docs/index.html; fails on a broken link
@@ -85,7 +84,10 @@ test-floor:
 	$(FLOOR_VENV)/bin/python3 -m pytest -n $(or $(TESTS_AT_ONCE),2) --dist loadgroup $(FLOOR_TRAINER_TESTS)
 
 test-gpu: env
-	@python3 -m tests.gpu_report $(GPU_ARGS)
+	@python3 -c 'import sys, torch; sys.exit(not torch.cuda.is_available())' || \
+	    { echo "make: torch can use no GPU here, so nothing was run; heturun doctor checks the driver" >&2; exit 1; }
+	heturun doctor --train
+	python3 bench/gpu.py
 
 check: env
 	ruff format --check .

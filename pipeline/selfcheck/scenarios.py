@@ -17,7 +17,7 @@ OLDEST_VERSIONS = {
     "transformers": (5, 15),
     "accelerate": (1, 4),
     "peft": (0, 18),
-    "trl": (0, 29),
+    "trl": (1, 20),
     "bitsandbytes": (0, 50),
 }
 _TRAINER = ("transformers", "accelerate")

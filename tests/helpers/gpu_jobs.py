@@ -1,6 +1,6 @@
 """The training jobs that exercise the GPU code, and what their results must be.
 
-test_gpu_jobs.py runs them on the simulated GPU, and gpu_report.py (`make test-gpu`) on real ones.
+test_gpu_jobs.py runs them on the simulated GPU.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ class GpuJob:
         by_epoch: only whole epochs are compared, because timing decides which batches share a line of the log.
         tolerance: how far its losses may be from the CPU's, if rounding is coarser than in float32.
         resumes: it is stopped at a checkpoint after one epoch and resumed for a second.
-        quick: `make test-gpu GPU_ARGS=--quick` runs it too.
     """
 
     script: str
@@ -42,7 +41,6 @@ class GpuJob:
     by_epoch: bool = False
     tolerance: float = 0.0
     resumes: bool = False
-    quick: bool = True
 
     @property
     def name(self) -> str:
@@ -122,29 +120,29 @@ def _schedules_and_precisions() -> list[GpuJob]:
     return [
         GpuJob("bert", "2x1", "--pipeline gpipe"),
         GpuJob("bert", "2x1", "--pipeline 1f1b"),
-        GpuJob("bert", "2x1", "--pipeline 2bw --clip-grad-norm 1", quick=False),
+        GpuJob("bert", "2x1", "--pipeline 2bw --clip-grad-norm 1"),
         GpuJob("bert", "2x1", "--pipeline interleaved --partition 1,1,1,1"),
-        GpuJob("bert", "2x1", "--pipeline zb-interleaved --partition 1,1,1,1", quick=False),
-        GpuJob("resnet", "2x2", "--pipeline zb-h1", reference="--pipeline 1f1b", quick=False),
+        GpuJob("bert", "2x1", "--pipeline zb-interleaved --partition 1,1,1,1"),
+        GpuJob("resnet", "2x2", "--pipeline zb-h1", reference="--pipeline 1f1b"),
         GpuJob("resnet", "1x2", "--pipeline dp"),
         GpuJob("resnet", "2x1", "--amp bf16", reference="", tolerance=0.05),
         GpuJob("resnet", "2x1", "--amp fp16", reference="", tolerance=0.05),
         GpuJob("resnet", "2x1", resumes=True),
         GpuJob("resnet", "2x2", devices="shared"),
-        GpuJob("bert", "2x2", devices="mixed", quick=False),
-        GpuJob("bert", "2x2", "--preduce --replica-transport nccl", repeatable=False, quick=False),
-        GpuJob("resnet", "1x2", "--preduce --overlap-sync", repeatable=False, quick=False),
-        GpuJob("bert", "4x1", _STRAGGLER, reference="", quick=False),
-        GpuJob("resnet", "2x1", "--channels-last --recompute --workers 1", reference="", quick=False),
+        GpuJob("bert", "2x2", devices="mixed"),
+        GpuJob("bert", "2x2", "--preduce --replica-transport nccl", repeatable=False),
+        GpuJob("resnet", "1x2", "--preduce --overlap-sync", repeatable=False),
+        GpuJob("bert", "4x1", _STRAGGLER, reference=""),
+        GpuJob("resnet", "2x1", "--channels-last --recompute --workers 1", reference=""),
     ]
 
 
 def _users_scripts() -> list[GpuJob]:
     return [
-        GpuJob("fit", "1x1", "--gradient-checkpointing", reference="", quick=False),
+        GpuJob("fit", "1x1", "--gradient-checkpointing", reference=""),
         GpuJob("fit", "2x1", "--gradient-checkpointing", reference=""),
         GpuJob("fit", "2x1", "--loss-on-device"),
-        GpuJob("fit", "2x1", "--loop", quick=False),
+        GpuJob("fit", "2x1", "--loop"),
     ]
 
 
@@ -156,9 +154,9 @@ def _synchronisers_and_compressors() -> list[GpuJob]:
     for name, sync in SYNCHRONISERS.items():
         repeatable = name not in _TIMING_DEPENDENT
         by_epoch = repeatable and sync.elastic
-        jobs.append(GpuJob("resnet", "1x2", f"--sync {name}", repeatable=repeatable, by_epoch=by_epoch, quick=False))
+        jobs.append(GpuJob("resnet", "1x2", f"--sync {name}", repeatable=repeatable, by_epoch=by_epoch))
     for name in COMPRESSORS:
-        jobs.append(GpuJob("resnet", "1x2", f"--sync ef_sgd --compressor {name}", by_epoch=True, quick=False))
+        jobs.append(GpuJob("resnet", "1x2", f"--sync ef_sgd --compressor {name}", by_epoch=True))
     return jobs
 
 

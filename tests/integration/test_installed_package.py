@@ -24,6 +24,7 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file
+from transformers import LlamaForCausalLM
 
 from heturun.commands.init import FIRST_RUN
 from pipeline.cluster import version_check
@@ -31,6 +32,8 @@ from pipeline.core.options.hetero_presets import PROFILES
 from pipeline.core.project_files import TEMPLATES, project_files
 from tests.conftest import ROOT, thorough
 from tests.helpers.heturun_jobs import clean_environment
+from tests.helpers.training_check import NO_GPUS, ON_CPUS, verdicts
+from tests.integration.test_file_examples import save_tiny
 
 pytestmark = pytest.mark.xdist_group("installed_package")
 
@@ -42,13 +45,13 @@ def run(*command: str | Path, cwd: Path, first_on_path: Path | None = None) -> s
     """Run a command with nothing of the checkout on its Python path, and return its output."""
     env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH" and not name.startswith("GIT_")}
     env["PATH"] = os.pathsep.join(map(str, filter(None, (first_on_path, Path(sys.executable).parent, env["PATH"]))))
-    done = subprocess.run(list(map(str, command)), cwd=cwd, env=env, capture_output=True, text=True, timeout=240)
+    done = subprocess.run(list(map(str, command)), cwd=cwd, env=env, capture_output=True, text=True, timeout=800)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     return done.stdout
 
 
 class Installation:
-    """A new virtual environment into which pip installs `requirement`."""
+    """A new virtual environment into which pip installs `requirement`, if there is one."""
 
     def __init__(self, directory: Path, *requirement: str | Path) -> None:
         venv.create(directory, symlinks=True)
@@ -56,7 +59,17 @@ class Installation:
         (self.site_packages,) = directory.glob("lib/python*/site-packages")
         # Python does not read the .pth files of a directory added like this, so an editable heturun stays hidden.
         (self.site_packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
-        run(self.bin / "python3", "-m", "pip", "install", "--ignore-installed", *OFFLINE, *requirement, cwd=directory)
+        if requirement:
+            run(
+                self.bin / "python3",
+                "-m",
+                "pip",
+                "install",
+                "--ignore-installed",
+                *OFFLINE,
+                *requirement,
+                cwd=directory,
+            )
 
     def run(self, command: str, cwd: Path) -> str:
         program, *arguments = shlex.split(command)
@@ -83,7 +96,7 @@ def assert_project_files_in(directory: Path) -> None:
 def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A git repository with the working tree's sources and without a .gitignore."""
     directory = tmp_path_factory.mktemp("checkout")
-    for name in ("heturun", "pipeline", "config", "datasets"):
+    for name in ("heturun", "pipeline", "config", "datasets", "examples"):
         shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns("__pycache__"))
     for path in (*ROOT.glob("*.py"), ROOT / "pyproject.toml", ROOT / "MANIFEST.in", ROOT / "README.md"):
         shutil.copy(path, directory)
@@ -102,6 +115,20 @@ def wheel(checkout: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Installation:
     return Installation(tmp_path_factory.mktemp("venv"), "--no-compile", wheel)
+
+
+@pytest.fixture(scope="module", params=["wheel", "git"])
+def release(request: pytest.FixtureRequest, checkout: Path, tmp_path_factory: pytest.TempPathFactory) -> Installation:
+    """An installation from the wheel, and one from a git URL."""
+    if request.param == "wheel":
+        return request.getfixturevalue("installed")
+    return Installation(tmp_path_factory.mktemp("venv"), f"git+{checkout.as_uri()}")
+
+
+@pytest.fixture
+def without_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in NO_GPUS.items():
+        monkeypatch.setenv(name, value)
 
 
 @pytest.fixture
@@ -223,17 +250,80 @@ def test_fit_trainer_and_export_work_outside_the_checkout(installed: Installatio
     assert trained.keys() == fitted.keys()
 
 
+STOCK_SCRIPT = """
+import sys, torch
+from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
+torch.manual_seed(0)
+config = LlamaConfig(vocab_size=8, hidden_size=8, intermediate_size=8, num_hidden_layers=2, num_attention_heads=2)
+rows = [{"input_ids": row, "labels": row} for row in torch.randint(8, (32, 6))]
+arguments = TrainingArguments(sys.argv[1], max_steps=3, optim="sgd", learning_rate=0.1, use_cpu=True, report_to=[])
+trainer = Trainer(LlamaForCausalLM(config), arguments, train_dataset=rows)
+trainer.train()
+trainer.save_model()
+"""
+
+
+@thorough
+@pytest.mark.timeout(600)
+def test_an_unchanged_trainer_script_gives_its_stock_weights(release: Installation, tmp_path: Path) -> None:
+    (tmp_path / "sft.py").write_text(STOCK_SCRIPT)
+    release.run("python3 sft.py stock", tmp_path)
+    release.run("heturun -w 2 --trainer python3 sft.py split --placement 2x1", tmp_path)
+    assert (tmp_path / "split/checkpoint-3/heturun").is_dir()
+    expected = load_file(tmp_path / "stock/model.safetensors")
+    torch.testing.assert_close(load_file(tmp_path / "split/model.safetensors"), expected, rtol=0, atol=1e-6)
+
+
+@thorough
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("without_gpus")
+def test_the_training_check_passes(release: Installation, tmp_path: Path) -> None:
+    report = release.run("heturun doctor --train --timeout 60", tmp_path)
+    assert verdicts(report) == ON_CPUS, report
+
+
+@thorough
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("without_gpus")
+def test_the_notebook_installs_checks_and_fine_tunes(
+    checkout: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PIP_NO_INDEX", "1")
+    monkeypatch.setenv("PIP_NO_CACHE_DIR", "1")
+    monkeypatch.setenv("PIP_NO_BUILD_ISOLATION", "0")  # pip reads this as the value of build isolation
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "cache"))
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    save_tiny(LlamaForCausalLM)
+    cells = json.loads((ROOT / "examples/two_gpus.ipynb").read_text())["cells"]
+    settings, *steps = ("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
+    edits = [f"REPOSITORY = {checkout.as_uri()!r}", "MODEL = 'tiny'"]
+    (tmp_path / "cells.py").write_text("\n".join([settings, *edits, *steps]))
+
+    machine = Installation(tmp_path / "venv")
+    # The trl command must run in the environment that has heturun.
+    _, _, script = Path(sys.executable).with_name("trl").read_text().partition("\n")
+    (machine.bin / "trl").write_text(f"#!{machine.bin / 'python3'}\n{script}")
+    (machine.bin / "trl").chmod(0o755)
+    output = machine.run("python3 cells.py", tmp_path)
+
+    assert [path.name.partition("-")[0] for path in machine.site_packages.glob("*.dist-info")] == ["heturun"]
+    assert verdicts(output) == ON_CPUS, output
+    adapter = load_file(tmp_path / "tuned-chat/adapter_model.safetensors")
+    assert {bool(weight.any()) for name, weight in adapter.items() if "lora_B" in name} == {True}
+
+
 @thorough
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("way", ["direct", "relayed"])
-def test_a_host_joins_with_the_commands_of_the_readme(installed: Installation, tmp_path: Path, way: str) -> None:
+def test_a_host_joins_with_the_commands_of_the_readme(release: Installation, tmp_path: Path, way: str) -> None:
     (tmp_path / "my.py").write_text(USER_SCRIPT + "heturun.fit(model, rows, epochs=100_000)")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
     shown = re.findall(r"^    (heturun .*--key-file.*?) +#", (ROOT / "README.md").read_text(), re.MULTILINE)
     commands = {"direct": shown[:2], "relayed": shown[2:]}[way]
     assert ("--relay" in commands[0]) == (way == "relayed")
-    env = clean_environment(PATH=f"{installed.bin}:{os.environ['PATH']}", TMPDIR=str(tmp_path), OMP_NUM_THREADS="1")
+    env = clean_environment(PATH=f"{release.bin}:{os.environ['PATH']}", TMPDIR=str(tmp_path), OMP_NUM_THREADS="1")
     env.pop("PYTHONPATH", None)
     with contextlib.ExitStack() as running:
         for command, awaited in zip(commands, ("hosts can join with", "joined the job"), strict=True):

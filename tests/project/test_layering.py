@@ -45,6 +45,7 @@ LAYERS: dict[str, str] = {
     "legacy": "*",
     "analysis": "*",
     "api": "*",
+    "selfcheck": "*",
     "replicas": "core placement sync coordination cluster stage transport loading report",
     "train": (
         "core placement settings cluster schedules models transport coordination sync loading stage hetero report "
@@ -102,6 +103,7 @@ FILE_ACCESS = ("read_text", "read_bytes", "write_text", "write_bytes", "open_tex
 HETURUN_MAY = ("cluster", "errors", "placement", "core")  # of `pipeline`: no torch
 ALSO_MAY = (
     "pipeline.sync.registry",
+    "pipeline.selfcheck.scenarios",
     "pipeline.replan.planner",
     "pipeline.replan.state_transfer",
     "pipeline.replan.workload",

@@ -24,7 +24,13 @@ from pipeline.placement import Device, Placement
 from pipeline.selfcheck.scenarios import MICROBATCHES, SCENARIOS
 
 MAX_LAUNCHES = 3  # a fault that hangs every scenario would otherwise cost a timeout for each
-WITHOUT_DOWNLOADS = ("HF_HUB_OFFLINE=1", "USE_HUB_KERNELS=NO", "HF_HUB_DISABLE_PROGRESS_BARS=1")
+# No downloads, and no progress bars in the output that a failure shows.
+VARIABLES = (
+    "HF_HUB_OFFLINE=1",
+    "USE_HUB_KERNELS=NO",
+    "HF_HUB_DISABLE_PROGRESS_BARS=1",
+    "HF_DATASETS_DISABLE_PROGRESS_BARS=1",
+)
 WORKER = (sys.executable, "-m", "heturun.preload", "-m", "pipeline.selfcheck.worker")
 
 
@@ -97,7 +103,7 @@ def _launch(
         # Plain processes, since mpirun would fix the ranks of each pipeline.
         argv = ["-c", str(cluster_file), "--launcher", "ssh"]
         argv += ["--env", f"{USER_ARGS}=--placement {shlex.quote(str(layout_file))}"]
-        for variable in WITHOUT_DOWNLOADS:
+        for variable in VARIABLES:
             argv += ["--env", variable]
         if identity is not None:
             argv += ["-i", str(identity)]
