@@ -167,7 +167,10 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         try:
             yield
         except RuntimeError as error:
-            if not self.args.auto_find_batch_size or not should_reduce_batch_size(error):
+            cause: BaseException | None = error
+            if not should_reduce_batch_size(error):
+                cause = error.__cause__  # transformers wraps the error of an evaluation
+            if not self.args.auto_find_batch_size or not should_reduce_batch_size(cause):
                 raise
             if is_evaluation:
                 work = f"the evaluation after step {self.state.global_step}"
@@ -175,9 +178,9 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
             else:
                 work = f"step {self.state.global_step + 1}"
                 remedy = self._remedy_for_a_step()
-            cause = shorten(str(error), 120, placeholder=" ...")
+            detail = shorten(str(cause), 160, placeholder=" ...")
             raise UserError(
-                f"{work} needs more memory than {self._world.device} of {self._world.host} has free ({cause}), and "
+                f"{work} needs more memory than {self._world.device} of {self._world.host} has free ({detail}), and "
                 f"under heturun auto_find_batch_size does not try again; {remedy}"
             ) from error
 

@@ -13,7 +13,6 @@ from torch import nn
 
 import heturun
 from pipeline.api.options import resolve_options
-from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.start_report import describe_layers
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.threaded_jobs import task_for_threads, train_in_threads
@@ -84,7 +83,7 @@ def test_a_dry_run_prints_the_tables_and_the_peaks_that_a_tight_job_states(monke
     assert any(line.startswith("imbalance") for line in lines_of_job(layers(), (2,), dry_run=True))
     assert not Path("plan.txt").exists()
 
-    monkeypatch.setattr(MemoryModel, "is_ample", lambda *_: False)
+    monkeypatch.setattr("pipeline.models.profiler.KEPT_PER_PIXEL", 2**40)  # so the guess does not fit
     dry_lines = lines_of_job(layers(), (2,), partition="2,4", dry_run=True)
     totals = [" ".join(line.split()[-2:]) for line in dry_lines if re.match(r"\d +\d KiB", line)]
     lines = lines_of_job(layers(), (2,), partition="2,4")
