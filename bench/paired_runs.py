@@ -1,7 +1,7 @@
 """The accuracy of synchronisers on Fashion-MNIST, each paired by `heturun compare` with all-reduce on the same seed.
 
     apt-get install dataset-fashion-mnist
-    python bench/paired_runs.py synchronisers gossip      repeating the command resumes it
+    python bench/paired_runs.py servers gossip      repeating the command resumes it
 
 All studies take several hours on one core.
 """
@@ -57,18 +57,6 @@ SHORT = f"{RESNET} --dataset bench/paired_runs.py:subset --batch-size 16 --epoch
 CHOCO = "--sync parallel_choco --compressor"
 LOW_MOMENTUM = "--momentum 0.5 --learning-rate 0.05"  # same lr / (1 - momentum); delayed updates act as momentum too
 STUDIES = {
-    "synchronisers": Study(
-        EIGHT_REPLICAS,
-        f"{SHORT} --learning-rate 0.05",
-        {
-            "all-reduce": "--sync allreduce",
-            "partial reduce": "--sync preduce",
-            "AD-PSGD": "--sync adpsgd",
-            "local SGD": "--sync local_sgd",
-            "EF-SGD, sign": "--sync ef_sign_sgd --compressor sign",
-            "CHOCO, sign": f"{CHOCO} sign",
-        },
-    ),
     # Batches of 128, as in the CHOCO-SGD paper.
     "choco": Study(
         EIGHT_REPLICAS,
