@@ -42,10 +42,12 @@ LORA_MODEL = "google/bert_uncased_L-2_H-128_A-2"  # that of masked_lora.py
 LOCAL_SGD = "--local-sgd --local-steps 32"
 FRAGMENTS = "--fragments 8 --overlap-steps 3"
 STREAMING = f"{LOCAL_SGD} --outer diloco {FRAGMENTS} --compressor int8"
+TUNED = "--outer-momentum 0.5 --outer-learning-rate 1"
 VARIANTS = {
     "all-reduce": "--sync allreduce",
-    "streaming-tuned": f"{STREAMING} --outer-momentum 0.5 --outer-learning-rate 1",
+    "streaming-tuned": f"{STREAMING} {TUNED}",
     "streaming": STREAMING,
+    "blocking-tuned": f"{LOCAL_SGD} --outer diloco {TUNED}",
     "blocking": f"{LOCAL_SGD} --outer diloco",
     "sparseloco": f"{LOCAL_SGD} --outer sparseloco {FRAGMENTS}",
     "local-sgd": LOCAL_SGD,

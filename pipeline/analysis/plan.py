@@ -16,7 +16,7 @@ from time import perf_counter
 from typing import Any
 
 from pipeline.analysis.simulate import build_job, given_flags, link_speed, may_use_nccl, settings_of, worker_memories
-from pipeline.analysis.slow_links import has_chosen_sync, slow_link_proposals
+from pipeline.analysis.slow_links import has_chosen_sync, note_on_loss, slow_link_proposals
 from pipeline.analysis.stage_costs import Seconds, StageCosts, check_model, input_bytes, stage_seconds
 from pipeline.core.options.flags import option
 from pipeline.core.plugins import is_plugin
@@ -108,7 +108,15 @@ def propose(
     memory = f"memory per stage of plan 1, above that of an idle process:\n{plans[0].memory}"
     undescribed = [offer.device for offer in offers if not offer.name and offer.speed is None]
     guesses = describe_guesses(undescribed, [entry for profile in measured for entry in profile.all_devices])
-    sections = [guesses, table(plans), reason(problem, plans), left_out(problem, plans[0]), memory, f"layouts: {out}"]
+    sections = [
+        guesses,
+        table(plans),
+        reason(problem, plans),
+        left_out(problem, plans[0]),
+        note_on_loss(plans[0].proposal),
+        memory,
+        f"layouts: {out}",
+    ]
     return "\n".join(filter(None, sections)), [
         *(argument for argument in kept if argument not in _switches(settings)),
         *chosen,

@@ -15,13 +15,14 @@ from pipeline.planning.packing import MAX_PACKED, packed_proposal
 from pipeline.planning.problem import Problem, Proposal, Strategy
 from pipeline.settings import Settings
 from pipeline.sync.registry import ALLREDUCE, STORE_OPTIONS
+from pipeline.train.choices.outer_advice import ADVISED_OUTER_OPTIONS, MEASUREMENTS, has_outer_defaults
 
 SLOW_BYTES_PER_S = 2.5e9 / 8  # on faster links, only a command that chooses local SGD gets these options
 LOCAL_STEPS = (32, 64, 128)
 FRAGMENTS = 8
 MARGIN = 1.5  # rounds must stay hidden if they take this many times as long
 HIDDEN = 0.99  # of the speed without rounds
-Options = tuple[tuple[str, int | str], ...]
+Options = tuple[tuple[str, float | str], ...]
 
 
 def has_chosen_sync(settings: Settings, given: Collection[str]) -> bool:
@@ -57,6 +58,13 @@ def slow_link_proposals(
     return sorted(found, key=lambda each: -each.batches_per_s / each.needed_gain)[:1]
 
 
+def note_on_loss(proposal: Proposal) -> str:
+    """Return a line that says where the loss of a plan's options for slow links is measured, or "" if it has none."""
+    if not proposal.strategy.options:
+        return ""
+    return f"the options for the slow link cost some accuracy; {MEASUREMENTS} has measurements of short runs"
+
+
 def _ladder(settings: Settings, given: Collection[str]) -> Iterator[Options]:
     """Yield the options that are not given, those that change the training least first."""
     fixed = {
@@ -72,7 +80,11 @@ def _ladder(settings: Settings, given: Collection[str]) -> Iterator[Options]:
             for overlap in sorted({1, 2, 3, 4, 8, most} & set(range(most + 1))):
                 options: dict[str, int | str] = {"outer": outer, "local_steps": steps, "fragments": fragments}
                 options |= {"overlap_steps": overlap, "compressor": "int8"}
-                yield tuple((name, value) for name, value in options.items() if name not in fixed)
+                proposed: Options = tuple((name, value) for name, value in options.items() if name not in fixed)
+                # These change no speed, so by themselves they make no further plan.
+                if proposed and outer == "diloco" and has_outer_defaults(settings):
+                    proposed += ADVISED_OUTER_OPTIONS
+                yield proposed
 
 
 def _first_hidden(problem: Problem, layout: Proposal, steps: list[Strategy]) -> Proposal:

@@ -91,7 +91,7 @@ class Strategy:
     gathered: float = 0.0
     allows_shares: bool = False
     allows_unequal: bool = False
-    options: tuple[tuple[str, int | str], ...] = ()
+    options: tuple[tuple[str, float | str], ...] = ()
 
     @cached_property
     def definition(self) -> Schedule:

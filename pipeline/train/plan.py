@@ -46,6 +46,7 @@ from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.tied_weights import Tie, links_of
 from pipeline.sync import make_synchroniser
 from pipeline.sync.config import ReplicaConfig
+from pipeline.train.choices.outer_advice import warn_of_few_rounds
 from pipeline.train.choices.sgd_defaults import choose_sgd_defaults
 from pipeline.train.decisions import Decided, Decisions
 from pipeline.train.evaluation.callbacks import handles
@@ -398,6 +399,9 @@ def plan_run(
     spec = _pipeline_spec(settings, counts, step_schedule, ties=ties, pipelines=pipelines, elastic=elastic)
     spec = replace(spec, microbatches=settings.microbatches_of(pipeline), by_section=bool(unequal))
     _warn_of_barrier(schedule, spec)
+    if not settings.evaluate:
+        updates = settings.max_steps if step_schedule is None else step_schedule.total_updates
+        warn_of_few_rounds(settings, updates=updates, pipelines=pipelines)
     plan = RunPlan(
         decisions=decisions,
         counts=counts,

@@ -38,7 +38,21 @@ class StreamingLoop:
         samples: each replica's samples per update.
     """
 
-    def __init__(self, replicas, *, steps, fragments=1, overlap=0, compress=torch.clone, sparse=False, samples=None):
+    def __init__(
+        self,
+        replicas,
+        *,
+        steps,
+        fragments=1,
+        overlap=0,
+        compress=torch.clone,
+        sparse=False,
+        samples=None,
+        outer_momentum=0.9,
+        outer_rate=0.7,
+    ):
+        self.outer_momentum = outer_momentum
+        self.outer_rate = outer_rate
         self.x = [[each.data.view(-1) for each in parameters] for parameters in replicas]
         self.fragments = fragments_of(replicas[0], fragments)
         self.anchor, self.momentum = [each.clone() for each in self.x[0]], [each * 0 for each in self.x[0]]
@@ -93,7 +107,7 @@ class StreamingLoop:
             if self.sparse:
                 self.anchor[index][span] -= mean
             else:
-                self.momentum[index][span] = 0.9 * self.momentum[index][span] + mean
-                self.anchor[index][span] -= 0.7 * (mean + 0.9 * self.momentum[index][span])
+                self.momentum[index][span] = self.outer_momentum * self.momentum[index][span] + mean
+                self.anchor[index][span] -= self.outer_rate * (mean + self.outer_momentum * self.momentum[index][span])
             for x, own in zip(self.x, sent, strict=True):
                 x[index][span] += self.anchor[index][span] - own

@@ -52,8 +52,9 @@ def assert_exported(folder, model):
 
 
 def test_fit_validates_and_exports_the_anchor_of_the_plain_loop(tmp_path):
-    printed = launch(tmp_path, 2, f"--placement 1x2 {STREAMING} --eval-steps 11", samples=8 * 21)
-    model = plain_training(21, (11,), (4, 4), **AS_STREAMING)
+    advised = "--outer-momentum 0.5 --outer-learning-rate 1"
+    printed = launch(tmp_path, 2, f"--placement 1x2 {STREAMING} {advised} --eval-steps 11", samples=8 * 21)
+    model = plain_training(21, (11,), (4, 4), outer_momentum=0.5, outer_rate=1, **AS_STREAMING)
     assert_exported(tmp_path, model)
     expected = model(**torch.utils.data.default_collate(rows(8)))["loss"].item()
     assert float(re.search(r"validation loss (\S+)", printed)[1]) == pytest.approx(expected, abs=1e-6)
@@ -94,7 +95,8 @@ def test_trainer_equals_the_plain_loop_also_after_a_resume(tmp_path):
     pytest.importorskip("transformers", minversion="5.27")
     model = plain_training(12, (7,), (4, 4), **AS_STREAMING)
     (tmp_path / "train.py").write_text(TRAINER)
-    launch(tmp_path, 4, f"--placement 2x2 {STREAMING}", samples=8 * 12, script="train.py")
+    printed = launch(tmp_path, 4, f"--placement 2x2 {STREAMING}", samples=8 * 12, script="train.py")
+    assert printed.count("few rounds, and this one has 1;") == 1
     assert_exported(tmp_path, model)
     (tmp_path / "out" / "model.safetensors").unlink()
     launch(tmp_path, 2, f"--placement 1x2 {STREAMING}", samples=8 * 12, script="train.py", RESUME="out/checkpoint-7")

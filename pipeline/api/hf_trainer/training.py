@@ -36,6 +36,7 @@ from pipeline.models.modes import all_modules, are_in_training_mode
 from pipeline.replan.attempt_settings import for_this_attempt
 from pipeline.replan.snapshots import snapshots_for
 from pipeline.report.log_format import metrics_line
+from pipeline.train.choices.outer_advice import warn_of_few_rounds
 from pipeline.train.loop.session import Vote
 
 logger = get_logger(__name__)
@@ -200,6 +201,7 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         prepared = super()._prepare_for_training(*more, **named)  # type: ignore[no-untyped-call]
         # Only now, or Accelerate would mark the model as placed, and not move it when it is a later Trainer's teacher.
         patches.PREPARED_MODELS.original(self.accelerator, "_models").append(self.model)
+        warn_of_few_rounds(self._running.settings, updates=self.state.max_steps, pipelines=self._world.num_pipelines)
         return prepared
 
     @override

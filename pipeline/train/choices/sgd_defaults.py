@@ -75,6 +75,7 @@ def choose_sgd_defaults(
     if lowered:
         logger.info(
             f"using {_as_options(lowered)} by default for {_described(settings)}; set {_names(lowered)} to override"
+            f"{_rate_advice(settings, lowered)}"
         )
     return decided | cast(Decided, final)
 
@@ -99,6 +100,16 @@ def synchroniser_defaults(values: Mapping[str, Any], *, pipelines: int) -> dict[
     if name in DELAYED_BY_COMPRESSION and _is_coarse(name, values) and momentum_order(values.get) == "after":
         defaults["momentum"] = REDUCED_MOMENTUM
     return defaults
+
+
+def _rate_advice(settings: Settings, lowered: Mapping[str, float]) -> str:
+    """Return advice if a compressor has lowered the momentum under a given learning rate, which shortens the steps."""
+    if settings.synchroniser not in DELAYED_BY_COMPRESSION or "momentum" not in lowered:
+        return ""
+    if isinstance(settings.learning_rate, Default):
+        return ""
+    same_steps = settings.learning_rate * (1 - lowered["momentum"]) / (1 - settings.momentum)
+    return f". If your rate was tuned for momentum {settings.momentum:g}, give --learning-rate {same_steps:g}"
 
 
 def _is_coarse(name: str, values: Mapping[str, Any]) -> bool:

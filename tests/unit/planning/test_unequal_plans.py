@@ -252,10 +252,18 @@ def test_a_fast_link_gets_one_pipeline_under_all_reduce(planned):
 
 
 def test_given_options_of_the_synchroniser_are_kept(planned):
-    _, chosen, _ = planned(1e9, "--local-sgd", "--outer", "diloco", "--local-steps", "48", "--pipeline", "1f1b")
+    report, chosen, _ = planned(1e9, "--local-sgd", "--outer", "diloco", "--local-steps", "48", "--pipeline", "1f1b")
     assert (chosen.outer, chosen.local_steps, chosen.fragments, chosen.compressor) == ("diloco", 48, 8, "int8")
+    assert (chosen.outer_momentum, chosen.outer_learning_rate) == (0.5, 1)
+    assert "docs/benchmarks.md#loss-on-a-slow-link" in report
     report, chosen, layout = planned(1e8, "--sync", "allreduce", "--pipeline", "1f1b")
     assert layout.num_pipelines == 1 and "left out" in report
+
+
+def test_a_given_outer_momentum_keeps_the_default_outer_rate(planned):
+    flags = "--local-sgd --outer diloco --local-steps 48 --outer-momentum 0.8 --pipeline 1f1b"
+    _, chosen, _ = planned(1e9, *flags.split())
+    assert (chosen.fragments, chosen.outer_momentum, chosen.outer_learning_rate) == (8, 0.8, None)
 
 
 def test_min_replicas_asks_for_several_pipelines(planned):

@@ -22,13 +22,14 @@ from pipeline.compat.mxnet.translate import translate as translate_mxnet
 from pipeline.models.criterion import Classification
 from pipeline.settings import Settings
 from pipeline.sync.registry import SYNCHRONISERS
+from pipeline.train.choices.outer_advice import warn_of_few_rounds
 from pipeline.train.choices.sgd_defaults import choose_sgd_defaults
 from pipeline.train.decisions import Decisions
 from pipeline.train.plan import Task, plan_run
 from pipeline.zoo import make_model
 from tests.conftest import ROOT, thorough
 from tests.helpers.log_capture import logged_lines
-from tests.helpers.threaded_jobs import train_in_threads
+from tests.helpers.threaded_jobs import train_here, train_in_threads
 from tests.helpers.tiny_task import tiny_task
 
 MODELS = {  # name: --model, --image-size, other options
@@ -166,6 +167,45 @@ def test_defaults_fill_only_unset_options_and_are_logged(options: str, momentum:
     *values, lines = resolved(parse_resnet(options.split()))
     assert values == [momentum, rate]
     assert [line.partition(" by default for ")[0] for line in lines] == ([f"using {said}"] if said else [])
+
+
+@pytest.mark.parametrize(
+    ("options", "advised_rate"),
+    [("ef_sgd --learning-rate 0.05", "0.25"), ("ef_sgd", ""), ("dist_async --learning-rate 0.05", "")],
+)
+def test_a_compressors_lower_momentum_names_the_rate_for_equal_steps(options: str, advised_rate: str) -> None:
+    *_, (line,) = resolved(parse_resnet(["--sync", *options.split()]))
+    assert line.partition("tuned for momentum 0.9, give --learning-rate ")[2] == advised_rate
+
+
+@pytest.mark.parametrize(
+    ("options", "updates", "pipelines", "warns"),
+    [
+        ("diloco", 3199, 2, True),
+        ("diloco --fragments 8", 768, 2, True),
+        ("diloco", 3200, 2, False),
+        ("diloco", None, 2, False),
+        ("diloco", 768, 1, False),
+        ("diloco --outer-momentum 0.9", 768, 2, False),
+        ("diloco --outer-learning-rate 0.2", 768, 2, False),
+        ("sparseloco", 768, 2, False),
+    ],
+)
+def test_only_dilocos_defaults_warn_of_few_rounds(
+    options: str, updates: int | None, pipelines: int, warns: bool
+) -> None:
+    settings = parse_resnet(f"--local-sgd --local-steps 32 --outer {options}".split())
+    with logged_lines() as lines:
+        warn_of_few_rounds(settings, updates=updates, pipelines=pipelines)
+    assert len(lines) == warns
+
+
+def test_a_short_diloco_job_advises_other_outer_options_once(tmp_path: Path) -> None:
+    options: dict[str, Any] = {"sync": "local_sgd", "outer": "diloco", "local_steps": 2, "batch_size": 8, "epochs": 1}
+    with logged_lines() as lines:
+        train_here(tmp_path, pipelines=2, task={"train_size": 96}, **options)
+    (warning,) = [line for line in lines if "few rounds" in line]
+    assert "this one has 3; give --outer-momentum 0.5 --outer-learning-rate 1 " in warning
 
 
 def test_values_set_in_code_are_kept() -> None:

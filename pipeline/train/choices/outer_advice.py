@@ -1,0 +1,38 @@
+"""The outer optimiser's options that suit DiLoCo in a run of few rounds.
+
+The defaults are the paper's. Their momentum of 0.9 applies each round's change 7 times over, during about ten further
+rounds, and a short run ends before it has recovered from that. The advised options apply it twice.
+"""
+
+from __future__ import annotations
+
+from pipeline.core.log import STDOUT, get_logger
+from pipeline.core.options.flags import option
+from pipeline.sync.config import AveragingConfig
+from pipeline.sync.registry import resolve_local_steps
+
+logger = get_logger(__name__, rank_zero_only=True)
+
+ADVISED_OUTER_OPTIONS = (("outer_momentum", 0.5), ("outer_learning_rate", 1))
+MEASUREMENTS = "docs/benchmarks.md#loss-on-a-slow-link"
+FEW_ROUNDS = 100  # ten times the default momentum's memory; the measured runs have 24 and 48
+
+
+def has_outer_defaults(settings: AveragingConfig) -> bool:
+    """Return whether the user has set neither the outer momentum nor the outer learning rate."""
+    return settings.outer_momentum is None and settings.outer_learning_rate is None
+
+
+def warn_of_few_rounds(settings: AveragingConfig, *, updates: int | None, pipelines: int) -> None:
+    """Warn if a run of so many `updates`, None if unknown, is too short for DiLoCo's defaults."""
+    if settings.outer != "diloco" or not has_outer_defaults(settings) or pipelines == 1 or updates is None:
+        return
+    rounds = (updates - settings.initial_steps) // resolve_local_steps("local_sgd", settings.local_steps)
+    if not 0 < rounds < FEW_ROUNDS:
+        return
+    advised = " ".join(f"{option(name)} {value}" for name, value in ADVISED_OUTER_OPTIONS)
+    logger.warning(
+        f"warning: DiLoCo's defaults end at a higher loss in runs of few rounds, and this one has {rounds}; "
+        f"give {advised} (see {MEASUREMENTS})",
+        extra=STDOUT,
+    )
