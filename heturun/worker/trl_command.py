@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from importlib import import_module
 from pathlib import Path
 
@@ -40,6 +41,7 @@ def trl_script(command: Program) -> Program:
 
     # The script ignores unknown keys of its config file, because the command passes them on to its launcher.
     parser = import_module(script.name).make_parser()
+    sys.modules.pop(script.name, None)  # runpy warns of a script that is already imported
     *_, unknown = parser.parse_args_and_config(list(script.arguments), return_remaining_strings=True)
     if unknown:
         raise UserError(
