@@ -143,6 +143,12 @@ def adapt_torch_distributed(dist: Any) -> None:
     patches.SCRIPT_PROCESS_GROUP.set(dist.distributed_c10d, rendezvous=rendezvous)
 
 
+def restart_numbering() -> None:
+    """Forget the barriers so far, which only some ranks have passed. All call it, before any has left a mark."""
+    global _calls
+    _calls = count()
+
+
 def _next_key() -> str:
     restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun's store outlives the workers
     return f"script barrier/{restart}/{next(_calls)}"

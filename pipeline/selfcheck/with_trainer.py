@@ -11,6 +11,7 @@ from typing_extensions import override
 
 from pipeline.api.hf_trainer.trainer import Trainer
 from pipeline.api.unchanged import adapting_trainers
+from pipeline.cluster.script_barriers import restart_numbering
 from pipeline.selfcheck.experiment import BATCH_SIZE, STEPS, Experiment, Outcome, trained_weights, updates_between
 from pipeline.selfcheck.tiny_model import VOCABULARY_SIZE, four_bits, hf, language_model, token_rows, with_lora
 
@@ -99,6 +100,7 @@ class QuantisedSft(Float32):
     @override
     def run(self) -> Outcome:
         self._save_base()
+        restart_numbering()  # rank 0 alone has passed TRL's barriers, in the reference
         with adapting_trainers("the check", []):
             return self._program(BATCH_SIZE)
 

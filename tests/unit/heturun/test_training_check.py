@@ -59,7 +59,8 @@ def test_the_oldest_versions_are_those_of_the_extras():
 def test_a_weight_is_judged_by_its_update_however_small(updates, loss, expected):
     reference = Outcome({"weight": torch.tensor(1e-6)}, {"loss": torch.tensor(2.0)})
     actual = Outcome({name: torch.tensor(update) for name, update in updates.items()}, {"loss": torch.tensor(loss)})
-    assert largest_difference(actual, reference) == pytest.approx(expected, rel=1e-3)
+    difference, name = expected
+    assert largest_difference(actual, reference) == (pytest.approx(difference, rel=1e-3), name)
 
 
 @pytest.fixture
