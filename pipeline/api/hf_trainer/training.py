@@ -30,7 +30,7 @@ from pipeline.api.options import resolve_options
 from pipeline.api.own_module import replaced
 from pipeline.cluster.signals import current_watch, saving_on_signals
 from pipeline.core import patches
-from pipeline.core.log import get_logger
+from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import UserError
 from pipeline.models.modes import all_modules, are_in_training_mode
 from pipeline.replan.attempt_settings import for_this_attempt
@@ -201,7 +201,10 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         prepared = super()._prepare_for_training(*more, **named)  # type: ignore[no-untyped-call]
         # Only now, or Accelerate would mark the model as placed, and not move it when it is a later Trainer's teacher.
         patches.PREPARED_MODELS.original(self.accelerator, "_models").append(self.model)
-        warn_of_few_rounds(self._running.settings, updates=self.state.max_steps, pipelines=self._world.num_pipelines)
+        with logging_rank(self._world.rank):
+            warn_of_few_rounds(
+                self._running.settings, updates=self.state.max_steps, pipelines=self._world.num_pipelines
+            )
         return prepared
 
     @override
