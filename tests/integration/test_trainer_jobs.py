@@ -166,12 +166,12 @@ def test_a_script_gives_the_results_of_the_stock_class(outcome, stock, scenario)
 
 
 @pytest.mark.xdist_group("trainer_2x1")
-def test_the_start_is_short_and_its_tables_are_in_the_output_directory(finished):
+def test_the_start_is_short_and_its_tables_are_in_a_file(finished):
     out, done = finished("2x1")
     before_first_step = done.stdout.partition("step 1: loss")[0].splitlines()[:-1]
     assert len(before_first_step) <= 12, before_first_step
     assert sum("of weights" in line for line in before_first_step) == 2
-    assert "imbalance" in (out / "causal" / "_plan.txt").read_text()
+    assert "imbalance" in (out.parent / "heturun-plan.txt").read_text()
 
 
 @in_jobs("causal")

@@ -101,7 +101,7 @@ def assert_equal_runs(ours, stock):
             assert entry == pytest.approx(expected, rel=1e-4, abs=1e-5)
         assert_close(weights_of(ours / name), weights_of(stock / name), atol=1e-5, rtol=0)
     assert_close(weights_of(ours), weights_of(stock), atol=1e-5, rtol=0)
-    assert {path.name for path in ours.iterdir()} - {"_plan.txt"} == {path.name for path in stock.iterdir()}
+    assert {path.name for path in ours.iterdir()} == {path.name for path in stock.iterdir()}
 
 
 def test_the_trl_command_equals_the_stock_script(folder):

@@ -37,6 +37,8 @@ NO_PATCHES = {
     "zoo/cifar/densenet.py": "autocast",
     # of a copy that is being built
     "api/export.py": "*",
+    "api/merge/layers.py": "__class__",
+    "checkpointing/weight_conversion.py": "_weight_conversions",
     "models/module_copies.py": "* _buffers _modules _parameters",
     "models/replay/structure.py": "* __dict__",
     "models/replay/tape.py": "*",

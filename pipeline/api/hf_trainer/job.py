@@ -50,7 +50,8 @@ from pipeline.train.startup import set_up_device
 
 logger = get_logger(__name__, rank_zero_only=True)
 
-PLAN_FILE = "_plan.txt"  # in `output_dir`; it names hosts, and the underscore keeps Trainer from uploading it
+# Not in `output_dir`: many scripts refuse to start, or to be relaunched, unless that is empty or has a checkpoint.
+PLAN_FILE = Path("heturun-plan.txt")
 
 
 class TrainerJob:
@@ -87,7 +88,6 @@ class TrainerJob:
         settings = given.settings
         self._must_split = options.settings.microbatches is not None  # a count that the launcher gives changes no loss
         self._accumulate = args.gradient_accumulation_steps
-        self._plan_file = Path(args.output_dir, PLAN_FILE)
         self.loop = LoopJob(model, user_optimizer, given, world, files=ModelFiles(model), check=True, close=self.end)
         self.state = ModelState(self.loop)
         self.saving = Saving(world, settings)
@@ -170,7 +170,7 @@ class TrainerJob:
                     "use the trainer's data_collator, or use one pipeline"
                 )
             data = self._data_of(batch, test.labels, count_items)
-            self.loop.start(data, loss=self.loss, evaluation=Evaluation(), plan_file=self._plan_file)
+            self.loop.start(data, loss=self.loss, evaluation=Evaluation(), plan_file=PLAN_FILE)
             if not hasattr(self.model, "generate"):
                 self.loop.started.generation = Generation(self.model, self.loop.worker, for_forward=True)
             self.state.connect()
