@@ -26,7 +26,6 @@ from safetensors.torch import load_file
 
 from tests.helpers.heturun_jobs import ROOT
 from tests.helpers.link_delay import delayed
-from tests.helpers.local_hosts import RESUMED
 from tests.helpers.nat_network import HOSTS, INNER_PORT, OUTER_PORT, nat_hosts
 from tests.helpers.netns import why_not
 from tests.helpers.relayed_job import script_of, three_hosts
@@ -103,7 +102,8 @@ def lora(folder: Path) -> None:
         print(f"lora: the launcher is killed at step {job.step}", flush=True)
         job.net.kill("w0")
         job.launch("--trainer")
-        print(f"lora: {job.launcher.wait_for(RESUMED)[0]}", flush=True)
+        first_step = job.launcher.wait_for(r"made step (\d+)")[1]
+        print(f"lora: the new launcher goes on with step {first_step}", flush=True)
         adapter = job.finish(ADAPTER)
     stock = load_file(folder / ADAPTER)
     difference = max((adapter[name] - stock[name]).abs().max() for name in stock)
