@@ -60,7 +60,7 @@ class PipeDream(Experiment):
     def reference(self) -> Outcome:
         model = self.network(self.num_stages).to(self.device)
         versions = []
-        for step, batch in enumerate(DataLoader(self._rows(), self.global_batch_size)):  # type: ignore[arg-type, var-annotated]
+        for step, batch in enumerate(DataLoader(self._rows(), self.global_batch_size)):  # type: ignore[arg-type]
             versions.append(copy.deepcopy(model))
             stale_model = copy.deepcopy(model)
             for index in range(len(model.layers)):

@@ -131,7 +131,7 @@ def _other_contexts(device: torch.device) -> list[int] | None:
     """Return the other GPUs on which this process holds a context, and so memory; None if torch cannot tell."""
     others = [index for index in range(torch.cuda.device_count()) if index != device.index]
     try:
-        return [index for index in others if torch._C._cuda_hasPrimaryContext(index)]
+        return [index for index in others if torch._C._cuda_hasPrimaryContext(index)]  # type: ignore[attr-defined]
     except (AttributeError, RuntimeError):  # the function is private
         return None
 
