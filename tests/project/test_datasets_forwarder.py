@@ -183,4 +183,4 @@ def test_no_source_imports_the_top_level_name() -> None:
             modules = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
             modules += [node.module or ""] if isinstance(node, ast.ImportFrom) else []
             importers += [path for module in modules if module.partition(".")[0] == "datasets"]
-    assert importers == []
+    assert importers == [ROOT / "pipeline/selfcheck/with_trainer.py"]  # TRL takes only that library's data sets

@@ -204,6 +204,7 @@ def test_a_frozen_model_trains_its_head_in_twice_the_memory_of_its_weights(limit
     model = nn.Sequential(nn.Linear(6, 1024), nn.Linear(1024, 1024), nn.Linear(1024, 1024), nn.Linear(1024, 3))
     model[:3].requires_grad_(False)
     assert heturun.fit(model, pairs(8)).steps == 1
+    capfd.readouterr()
     limit_memory(64)
     with pytest.raises(SystemExit):
         heturun.fit(model, pairs(8), checkpoint="run", argv=["--dry-run"])
