@@ -71,7 +71,9 @@ def test_the_planner_uses_a_relayed_host_and_a_restarted_launcher_resumes_with_i
 
 @thorough
 def test_an_elastic_job_trains_through_an_outage_and_uses_the_host_again(tmp_path):
-    with three_hosts(tmp_path, script_of("marked", "--local-sgd", "--local-steps", "2")) as job:
+    # At a step per second, the job must outlast the host's return and the measuring of its link.
+    script = script_of("marked", "--local-sgd", "--local-steps", "2", "--epochs", "16")
+    with three_hosts(tmp_path, script) as job:
         job.spread("replicas")
         job.net.unplug("w2")
         outage_ends = time.monotonic() + 30
