@@ -137,8 +137,14 @@ class ReplanState:
     fruitless: tuple[Cause, ...] = ()
     restarts: int = 0
 
-    def launched(self, hosts: frozenset[str] | None) -> ReplanState:
-        """Return the state of a new attempt that was planned for `hosts`, or not at all."""
+    def launched(self, hosts: frozenset[str] | None, *, planned_earlier: bool = False) -> ReplanState:
+        """Return the state of a new attempt that begins with `hosts` present; None if its layout is a guess.
+
+        Args:
+            planned_earlier: the layout was chosen before the pause, and knows no host that has joined since.
+        """
+        if planned_earlier and hosts is not None and self.considered is not None:
+            hosts &= self.considered.hosts
         return replace(self, training_since=inf, considered=None if hosts is None else Situation(hosts), times=())
 
     def waited(self, now: float) -> ReplanState:

@@ -201,7 +201,7 @@ class Relauncher:
         obstacle = self._objection(launch) or self._begin()
         if obstacle or launch is None:
             return obstacle
-        self._state = self._state.launched(None if self._guessed else names)
+        self._state = self._state.launched(None if self._guessed else names, planned_earlier=launch is intended)
         return launch
 
     def _layout(self, intended: Launch | None) -> Launch | None:

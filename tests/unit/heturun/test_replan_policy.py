@@ -59,6 +59,15 @@ def test_passing_slowdowns_and_errors_that_all_workers_share_start_no_planning()
     assert not decisions(training(), [{"x": 4.0, "y": 4.4, "z": 3.8}] * 300)
 
 
+@pytest.mark.parametrize(("planned_earlier", "expected"), [(True, Decision(Step.PLAN, "host d joined")), (False, None)])
+def test_a_host_that_joins_while_the_job_drains_is_planned_for(planned_earlier, expected) -> None:
+    three = frozenset("abc")
+    four = frozenset("abcd")
+    state, _ = training().decide(STEADY._replace(hosts=three), 1.0)
+    state = state.draining(2.0, optional=True).launched(four, planned_earlier=planned_earlier).training(three, 3.0)
+    assert state.decide(Situation(four, used=three), 1000.0)[1] == expected
+
+
 def test_each_change_of_hosts_is_planned_for_once_and_only_while_the_job_trains() -> None:
     joined = STEADY._replace(hosts=frozenset("abc"))
     starting, decision = training().launched(AB).decide(joined, 1.0)
