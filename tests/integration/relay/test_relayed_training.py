@@ -110,7 +110,7 @@ def test_partial_reduce_finishes_with_a_lower_loss(tmp_path):
 
 @thorough
 def test_a_built_in_script_continues_with_a_relayed_host(tmp_path):
-    emulated = "--emulate 1,2,0.1 --emulate-blocks 12 --pipeline 1f1b --batch-size 12 --microbatches 12 --epochs 1"
+    emulated = "--placement 1x1 --emulate 1,2,0.1 --emulate-blocks 12 --pipeline 1f1b --batch-size 12 --microbatches 12 --epochs 1"
     script = [str(ROOT / "train_resnet.py"), *emulated.split(), "--max-steps", "100000", "--disp-batches", "1"]
     with three_hosts(tmp_path, script) as job:
         job.launch()
