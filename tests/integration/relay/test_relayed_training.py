@@ -110,9 +110,9 @@ def test_partial_reduce_finishes_with_a_lower_loss(tmp_path):
 
 @thorough
 def test_a_built_in_script_continues_with_a_relayed_host(tmp_path):
-    emulated = "--placement 1x1 --emulate 1,2,0.1 --emulate-blocks 12 --pipeline 1f1b --batch-size 12 --microbatches 12 --epochs 1"
+    emulated = "--emulate 1,2,0.1 --emulate-blocks 12 --pipeline 1f1b --batch-size 12 --microbatches 12 --epochs 1"
     script = [str(ROOT / "train_resnet.py"), *emulated.split(), "--max-steps", "100000", "--disp-batches", "1"]
-    with three_hosts(tmp_path, script) as job:
+    with three_hosts(tmp_path, [*script, "--placement", "1x1"]) as job:
         job.launch()
         job.join("w1")
         first_batch = job.launcher.wait_for(r"(?s)relaunch 1: host w1 joined.*?Batch \[(\d+)\]")[1]
