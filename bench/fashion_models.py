@@ -30,11 +30,18 @@ class Paced(nn.Sequential):
         return outputs
 
 
+def _hidden_layer(in_features: int, out_features: int) -> nn.Module:
+    """A layer between two ReLUs, with He's initialisation; PyTorch's smaller default takes more epochs."""
+    linear = nn.Linear(in_features, out_features)
+    nn.init.kaiming_normal_(linear.weight)
+    return nn.Sequential(linear, nn.ReLU())
+
+
 def paced_perceptron(num_classes: int) -> list[Callable[[], nn.Module]]:
     """The 256-128-100 perceptron of Fashion-MNIST's README, as two equally slow blocks."""
     return [
         lambda: Paced(nn.Flatten(), nn.Linear(28 * 28, 256), nn.ReLU()),
-        lambda: Paced(nn.Linear(256, 128), nn.ReLU(), nn.Linear(128, 100), nn.ReLU(), nn.Linear(100, num_classes)),
+        lambda: Paced(_hidden_layer(256, 128), _hidden_layer(128, 100), nn.Linear(100, num_classes)),
     ]
 
 

@@ -82,8 +82,8 @@ FASHION = f"{LAYOUT} --dataset bench/fashion_models.py:images"
 STUDIES = {
     "time": Study(
         "train_resnet.py",
-        f"{FASHION} --model bench/fashion_models.py:paced_perceptron --partition 1,1 --batch-size 128 --epochs 8 "
-        "--learning-rate 0.05 --lr-schedule cosine --warmup-epochs 0.2 --weight-decay 0 --eval-steps 0.05",
+        f"{FASHION} --model bench/fashion_models.py:paced_perceptron --partition 1,1 --batch-size 128 --epochs 6 "
+        "--learning-rate 0.05 --nesterov --lr-schedule linear --warmup-epochs 0.5 --weight-decay 0 --eval-steps 0.05",
         "acc=88.3%",
     ),
     "accuracy": Study(
