@@ -6,6 +6,7 @@
     time        a perceptron to Fashion-MNIST's published 88.3 %, on paced devices with and without a straggler
     accuracy    a small ResNet to the published 91.6 %
     bert        a small BERT's validation loss at equal samples, beside that of word frequencies alone
+    advice      the small ResNet under HetPipe and sign compression, with options that were tuned on the perceptron
 
 Run it in the checkout. Each study is a `heturun compare --target`, and gets a report in --out.
 Repeating the command resumes it. Options after -- replace the study's model, data, layout and recipe:
@@ -48,6 +49,13 @@ VARIANTS = {
 }
 MAIN_VARIANTS = {label: VARIANTS[label] for label in ("all-reduce", "partial reduce")}
 PLANNED_SHARES = "all-reduce, planned shares"
+SIGN = "--sync ef_sgd --compressor sign"
+LOW_MOMENTUM = "--momentum 0.5 --learning-rate 0.25"  # steps as long as with the ResNet's 0.9 and 0.05
+ADVICE = {
+    "sign": f"{SIGN} --learning-rate 0.05",
+    "sign, as advised": f"{SIGN} {LOW_MOMENTUM} --pipeline 1f1b --microbatches 2",
+    "HetPipe, as advised": f"--pipeline hetpipe {LOW_MOMENTUM}",
+}
 
 VOCABULARY = 1000
 SEQUENCE = 32
@@ -79,6 +87,10 @@ class Study(NamedTuple):
 # Six workers share two cores, so that a heartbeat can be late.
 LAYOUT = "--placement 2x3 --heartbeat-timeout 120"
 FASHION = f"{LAYOUT} --dataset bench/fashion_models.py:images"
+RESNET = (
+    f"{FASHION} --model bench/fashion_models.py:resnet --partition 2,3 --channels-last --batch-size 64 --epochs 5 "
+    "--nesterov --lr-schedule linear --warmup-epochs 0.5 --weight-decay 1e-3"
+)
 STUDIES = {
     "time": Study(
         "train_resnet.py",
@@ -86,12 +98,8 @@ STUDIES = {
         "--learning-rate 0.05 --nesterov --lr-schedule linear --warmup-epochs 0.5 --weight-decay 0 --eval-steps 0.05",
         "acc=88.3%",
     ),
-    "accuracy": Study(
-        "train_resnet.py",
-        f"{FASHION} --model bench/fashion_models.py:resnet --partition 2,3 --channels-last --batch-size 64 --epochs 5 "
-        "--learning-rate 0.05 --nesterov --lr-schedule linear --warmup-epochs 0.5 --weight-decay 1e-3",
-        "acc=91.6%",
-    ),
+    "accuracy": Study("train_resnet.py", f"{RESNET} --learning-rate 0.05", "acc=91.6%"),
+    "advice": Study("train_resnet.py", RESNET, "acc=91.6%"),
     "bert": Study(
         "train_bert.py",
         f"{LAYOUT} --bert-config {shlex.quote(json.dumps(BERT))} --sequence-length {SEQUENCE} --partition 2,0 "
@@ -173,6 +181,8 @@ def compare_calls(name: str, options: argparse.Namespace, own_recipe: Sequence[s
         all_runs = timed_runs(batch.batch_size, plan.placement.num_pipelines, options.seeds)
     elif name == "accuracy":
         all_runs = [Runs(VARIANTS)]
+    elif name == "advice":
+        all_runs = [Runs(ADVICE)]
     else:
         all_runs = [Runs(MAIN_VARIANTS)]
         if not own_recipe:

@@ -64,6 +64,7 @@ def test_the_timed_study_takes_resnet50_imagenet_and_a_cluster(runs_of):
 
 def test_the_other_studies_run_each_variant_once(runs_of, shards):
     assert [parse_resnet(flags).seed for flags in runs_of("accuracy")] == [0] * 6
+    assert sorted(parse_resnet(flags).learning_rate for flags in runs_of("advice")) == [0.05, 0.25, 0.25]
     assert [parse_bert(flags).seed for flags in runs_of("bert")] == [0] * 2
 
 
