@@ -1,6 +1,6 @@
 """Compare `heturun.fit` with DDP and FSDP2 on a fine-tune of distilgpt2: speed, and the peak memory of the worst rank.
 
-    python bench/finetune.py [--rounds 1] [--ways ddp fsdp 1x2 2x1] [-- FLAGS OF FIT]
+    python bench/finetune.py [--rounds 3] [--ways ddp fsdp 1x2 2x1] [-- FLAGS OF FIT]
 
 Each way trains with fused AdamW on 16 x 64 tokens per update, in two processes of one thread each. The ways take turns,
 and ratios are to the first. `fit` runs with its defaults, on the layouts 1x2 and 2x1 (stages x pipelines).
@@ -113,19 +113,29 @@ def measure(way: str, flags: Sequence[str]) -> Figures:
     return worst
 
 
+def median_and_range(values: Sequence[float]) -> str:
+    return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
+
+
+def print_ratios(ways: Sequence[str], rounds: Sequence[Sequence[Figures]]) -> None:
+    """Print each way's speed and peak over those of the first way in the same round."""
+    print(f"\n| | s per update | peak MiB | speed over {ways[0]} | peak over {ways[0]} |\n|---|---:|---:|---:|---:|")
+    for index, way in enumerate(ways):
+        update_s = statistics.median(runs[index].update_s for runs in rounds)
+        peak_mib = statistics.median(runs[index].peak_mib for runs in rounds)
+        speed = median_and_range([runs[0].update_s / runs[index].update_s for runs in rounds])
+        peak = median_and_range([runs[index].peak_mib / runs[0].peak_mib for runs in rounds])
+        print(f"| {way} | {update_s:.2f} | {peak_mib:.0f} | {speed} | {peak} |")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=1, help="runs of each way, of which the median counts")
+    parser.add_argument("--rounds", type=int, default=3, help="runs of each way, of which the median counts")
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=WAYS)
     parser.add_argument("flags", nargs="*", help="further flags of fit")
     options = parser.parse_args()
     rounds = [[measure(way, options.flags) for way in options.ways] for _ in range(options.rounds)]
-    medians = [Figures(*map(statistics.median, zip(*runs, strict=True))) for runs in zip(*rounds, strict=True)]
-    base, name = medians[0], options.ways[0]
-    print(f"\n{'':5} {'s/update':>9} {'peak MiB':>9} {f'speed / {name}':>13} {f'peak / {name}':>12}")
-    for way, each in zip(options.ways, medians, strict=True):
-        ratios = f"{base.update_s / each.update_s:13.2f} {each.peak_mib / base.peak_mib:12.2f}"
-        print(f"{way:5} {each.update_s:9.2f} {each.peak_mib:9.0f} {ratios}")
+    print_ratios(options.ways, rounds)
 
 
 if __name__ == "__main__":
