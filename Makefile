@@ -124,7 +124,6 @@ references: env
 
 bench: env
 	python3 bench/finetune.py
-	python3 bench/hetero.py --step-ms 120 --steps 40 --rounds 1
 	python3 bench/simulate.py --unequal
 	python3 bench/replan.py
 	python3 bench/recovery_time.py --only kill --only freeze --rounds 5
