@@ -91,6 +91,8 @@ def _patch_torch_cuda() -> None:
         manual_seed=lambda seed: generators[index()].manual_seed(seed),
         manual_seed_all=lambda seed: [generator.manual_seed(seed) for generator in generators],
     )
+    for name in ("device_count", "get_rng_state", "set_rng_state"):  # Trainer calls them through this module
+        setattr(torch.cuda.random, name, getattr(torch.cuda, name))
     vars(torch.accelerator).update(
         current_stream=streams.current_stream, current_device_index=index, set_device_index=streams.set_device
     )

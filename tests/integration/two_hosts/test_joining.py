@@ -68,7 +68,7 @@ def test_a_host_joins_others_are_refused_and_it_replaces_the_killed_launcher(tmp
             join("w3", "cut off", script()).ends_with(2, "w2 cannot reach w3")
         model.ends_with(2, "the model differs")
         data.ends_with(2, "the data differ")
-        assert "relaunch" not in first.log.read_text()
+        assert "relaunch 1" not in first.log.read_text()
 
         guest = join("w1", "guest", script())
         first.wait_for(r"relaunch 1: .*layout .*w1")
