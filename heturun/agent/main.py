@@ -28,11 +28,12 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from queue import Empty, SimpleQueue
+from queue import Empty
 from typing import IO, Any, NamedTuple
 
 from heturun.agent import mpi_cleanup
 from heturun.agent.send_queue import SendQueue
+from heturun.launch.event_queue import EventQueue
 from pipeline.cluster import channel as wire
 from pipeline.cluster import cpu_limits
 from pipeline.cluster.addresses import resolve
@@ -87,7 +88,7 @@ class Agent:
     def __init__(self, channel: wire.Channel, address: str, key: str, *, lost_s: int) -> None:
         self.channel, self.address, self.key, self.lost_s = channel, address, key, lost_s
         self.send_queue = SendQueue(channel.send)
-        self.events: SimpleQueue[Ended | StopRequest] = SimpleQueue()
+        self.events: EventQueue[Ended | StopRequest] = EventQueue()
         self.children: dict[int, Child] = {}
         self.open: set[int] = set()  # ranks not yet reported as closed
         self.disconnected = threading.Event()  # set when the launcher disconnects

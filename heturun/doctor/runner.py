@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 from typing import Any, NamedTuple
 
 from heturun.agent.main import LOOPBACK, interface_address
@@ -88,7 +88,7 @@ class Probe:
         self._process = subprocess.Popen(
             argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )
-        self._replies: SimpleQueue[dict[str, Any] | None] = SimpleQueue()  # None marks the end
+        self._replies: Queue[dict[str, Any] | None] = Queue()  # None marks the end
         self._output: list[str] = []
         threading.Thread(target=self._listen, daemon=True).start()
         self._write(token.hex())

@@ -27,9 +27,10 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from queue import Empty, SimpleQueue
+from queue import Empty
 from typing import NamedTuple
 
+from heturun.launch.event_queue import EventQueue
 from pipeline.cluster import channel as wire
 from pipeline.cluster.pending_connections import PendingConnections
 from pipeline.core.config.output import DEFAULT_GRACE_S
@@ -79,7 +80,7 @@ class Pod:
 
     def __init__(self, options: argparse.Namespace, index: int, key: bytes) -> None:
         self._options, self._index, self._key = options, index, key
-        self._events: SimpleQueue[Event] = SimpleQueue()
+        self._events: EventQueue[Event] = EventQueue()
         self._peers: dict[wire.Channel, int] = {}  # pod 0 has all the others, they have pod 0
         self._workers: list[subprocess.Popen[bytes]] = []
 

@@ -8,10 +8,11 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from queue import Empty, SimpleQueue
+from queue import Empty
 from typing import TypeVar
 
 from heturun.launch.backends.launchers import LaunchEnded
+from heturun.launch.event_queue import EventQueue
 from heturun.launch.events import JobEvent, Signalled
 from heturun.launch.supervisor.grace_period import SAVING_SIGNALS
 from heturun.replan.members import Members
@@ -48,7 +49,7 @@ class Waiter:
         self._saves = saves
         self._note = note
         self._grace_s = grace_s
-        self.events: SimpleQueue[JobEvent | LaunchEnded] = SimpleQueue()
+        self.events: EventQueue[JobEvent | LaunchEnded] = EventQueue()
 
     def idle(self, seconds: float) -> None:
         """Wait; raise `JobEnds` on a signal, or if this launcher has lost its hosts."""

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 from typing import Any
 
 from pipeline.cluster import channel
@@ -81,7 +81,7 @@ class LauncherClient:
             raise ConnectionError(f"rank {rank} cannot reach the launcher at {address}: {error}") from error
         self._rank, self.on_push, self._lost_s = rank, on_push, lost_s
         self._lock = threading.Lock()
-        self._replies: dict[int, SimpleQueue[channel.ControlMessage | None]] = {}  # None: the launcher is gone
+        self._replies: dict[int, Queue[channel.ControlMessage | None]] = {}  # None: the launcher is gone
         self._last_request = 0
         self.open, self._gone = True, False
         self._status_providers: list[Callable[[], dict[str, Any]]] = []
@@ -197,7 +197,7 @@ class LauncherClient:
         with self._lock:
             self._last_request += 1
             number = self._last_request
-            replies = self._replies[number] = SimpleQueue[channel.ControlMessage | None]()
+            replies = self._replies[number] = Queue[channel.ControlMessage | None]()
             if self._gone:
                 replies.put(None)
         try:

@@ -17,12 +17,12 @@ import signal
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from queue import SimpleQueue
 from typing import Protocol, TypeVar
 
 from heturun.launch.backends.launchers import (
     LaunchEnded,
 )
+from heturun.launch.event_queue import EventQueue
 from heturun.launch.events import (
     JobEvent,
     Signalled,
@@ -61,9 +61,9 @@ class Signals:
     """Signal handler that forwards to an event queue, or exits if there is none yet."""
 
     def __init__(self) -> None:
-        self._events: SimpleQueue[JobEvent | LaunchEnded] | None = None
+        self._events: EventQueue[JobEvent | LaunchEnded] | None = None
 
-    def send_to(self, events: SimpleQueue[JobEvent | LaunchEnded]) -> None:
+    def send_to(self, events: EventQueue[JobEvent | LaunchEnded]) -> None:
         """Forward to another queue, beginning with the signals that are unread in the last one."""
         previous = self._events
         self._events = events

@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from math import inf
 from pathlib import Path
-from queue import Empty, SimpleQueue
+from queue import Empty
 
 from heturun.agent.main import die_with_parent
 from heturun.launch.backends.launchers import (
@@ -42,6 +42,7 @@ from heturun.launch.backends.mpi import Mpirun, ssh_errors_last
 from heturun.launch.backends.mpi import environment as mpi_environment
 from heturun.launch.console import Console
 from heturun.launch.error_hints import hint_for
+from heturun.launch.event_queue import EventQueue
 from heturun.launch.events import (
     AgentJoined,
     HangReport,
@@ -136,7 +137,7 @@ class Job:
             self.key, local_only=routes.local_only, lost_s=plan.lost_s, start=start, deliver=self.deliver
         )
         self.launch_commands = LaunchCommands(plan, routes, mpirun, self.control.port, folder)
-        self.events: SimpleQueue[JobEvent | LaunchEnded] = SimpleQueue()
+        self.events: EventQueue[JobEvent | LaunchEnded] = EventQueue()
         ranks = [[process.rank for process in pipeline] for pipeline in plan.pipelines()]
         self.job_state = SupervisorState.of(
             ranks,
@@ -514,7 +515,7 @@ class Job:
         """Return whether a signal has arrived since the job ended, discarding all other events."""
         with contextlib.suppress(Empty):
             while True:
-                event = self.events.get_nowait()
+                event = self.events.get(timeout=0)
                 if isinstance(event, Signalled) and not self.grace.absorbs(event.number, 0.0, stopping=True):
                     return True
         return False

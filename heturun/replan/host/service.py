@@ -35,6 +35,7 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from heturun.agent.main import CONNECT_S, advertised_address
+from heturun.launch.event_queue import EventQueue
 from heturun.replan.host import requests
 from heturun.replan.host.agents import EXIT_S, Agents
 from heturun.replan.host.assignment import Assignment, HostConfig, number
@@ -106,7 +107,7 @@ class HostService:
         self._version = version_info()
         self._network = HostNetwork(self._id, key, self._serve_requests, local_only=options.local_only)
         self._agents = Agents(config, self.directory, self._network)
-        self._events: SimpleQueue[Exit | int] = SimpleQueue()  # a number is a signal's
+        self._events: EventQueue[Exit | int] = EventQueue()  # a number is a signal's
         self._lock = threading.RLock()
         self._channel: wire.Channel | None = None
         self._called: str | None = None  # the address of a new launcher
