@@ -23,6 +23,9 @@ class EventQueue(Generic[T]):
         self._events: deque[T] = deque()
         self._wakeup = threading.Lock()  # released by `put`
 
+    def empty(self) -> bool:
+        return not self._events
+
     def put(self, event: T) -> None:
         """Add an event without ever blocking."""
         self._events.append(event)
