@@ -14,6 +14,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 
 from pipeline.checkpointing import dcp_metadata
@@ -69,15 +70,21 @@ def _read_manifest(path: Path) -> Manifest:
 
 def _trainer_values(files: Mapping[str, Any]) -> dict[str, Any]:
     """Return the small files of a Trainer's checkpoint as the values that `api/hf_trainer/snapshots.py` reads."""
-    from transformers.trainer_pt_utils import safe_globals  # those of NumPy's arrays
-
-    with safe_globals():  # type: ignore[no-untyped-call]
+    with torch.serialization.safe_globals(_numpy_globals()):
         return {
             **{name: value for name, value in files.items() if name not in _TRAINER_FILES},
             "trainer_state": b64decode(files["trainer_state.json"]).decode(),
             "scheduler": _as_json(b64decode(files["scheduler.pt"])),
             "random_state": _as_json(b64decode(files["rng_state.pth"])),
         }
+
+
+def _numpy_globals() -> list[Any]:
+    """Return what unpickles NumPy's random state, whether the host that wrote it had NumPy 1 or 2."""
+    state = np.empty(0, np.uint32)
+    reconstruct = state.__reduce__()[0]
+    aliases = [(reconstruct, f"numpy.{core}.multiarray._reconstruct") for core in ("core", "_core")]
+    return [*aliases, np.ndarray, np.dtype, type(state.dtype)]
 
 
 class _StandIn:
