@@ -84,14 +84,27 @@ class Stream(torch.utils.data.IterableDataset):
     [
         {},
         {"compute_loss_func": summed},
-        {"model": llama, "rows": Stream(), "arguments": {"accelerator_config": {"dispatch_batches": False}}},
         {"rows": [{"input_ids": [4, 5], "labels": [1, 2] if n % 6 > 3 else [-100] * 2} for n in range(24)]}
         | {"model": llama, "arguments": {"train_sampling_strategy": "sequential"}},
     ],
-    ids=["a mean over labels", "a sum over items", "a stream", "micro-batches without labels"],
+    ids=["a mean over labels", "a sum over items", "micro-batches without labels"],
 )
 def test_microbatches_give_the_stock_result(options):
     assert_close(trained(make(heturun.Trainer, **options)), trained(make(transformers.Trainer, **options)))
+
+
+@pytest.mark.parametrize("accumulation", [3, 2])
+def test_a_stream_gives_the_stock_result_or_a_warning_where_the_stock_class_carries_gradients_over(accumulation):
+    arguments = {"accelerator_config": {"dispatch_batches": False}, "gradient_accumulation_steps": accumulation}
+    stock = make(transformers.Trainer, model=llama, rows=Stream(), arguments=arguments)
+    expected = trained(stock)
+    with logged_lines() as lines:
+        actual = trained(make(heturun.Trainer, model=llama, rows=Stream(), arguments=arguments))
+
+    carries_over = accumulation == 2 and stock.state.epoch > 2  # three batches have made one step instead of two
+    assert sum("the stream ends within an update" in line for line in lines) == carries_over
+    if not carries_over:
+        assert_close(actual, expected)
 
 
 def test_a_mean_over_samples_is_recognised():
