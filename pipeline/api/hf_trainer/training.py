@@ -52,7 +52,6 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
         self._data_of_run = TrainingData(self)
         self._rest_of_step: ExitStack | None = None  # ends when the outermost `training_step` returns
         self._is_first_loss_due = False
-        self._has_warned_of_uncounted = False
         self.current_gradient_accumulation_steps = 1
         super().__init__(*more, **named)
         self._adapt_accelerator()
@@ -242,26 +241,20 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
             model.train()
         loss = 0.0
         if is_last:
-            self._warn_if_uncounted()
             loss = self._update_pipeline(num_items_in_batch)
         if rest_of_step is not None:
             reader = f"{type(self).__name__}.training_step"
             rest_of_step.enter_context(gradients.refusing_reads(self.model, reader, gradients.WITHIN_UPDATE))
         return torch.tensor(loss, device=self.args.device)
 
-    def _warn_if_uncounted(self) -> None:
-        """Warn once if the loop makes no step after an update's last batch, as in 5.15 at the end of a stream."""
-        if self.accelerator.sync_gradients or self._has_warned_of_uncounted or not self._running.is_main:
-            return
-        self._has_warned_of_uncounted = True
-        logger.warning(
-            "the stream ends within an update: transformers %s would carry these gradients into the next epoch, but "
-            "heturun applies them now without counting a step, so the weights differ; upgrade transformers",
-            transformers.__version__,
-        )
-
     def _update_pipeline(self, num_items_in_batch: Any) -> float:
         job = self._running
+        if not self.accelerator.sync_gradients:  # the loop of transformers 5.15 makes no step at the end of a stream
+            job.peers.warn_once(
+                f"the stream ends within an update: transformers {transformers.__version__} would carry these "
+                "gradients into the next epoch, but heturun applies them now without counting a step, so the weights "
+                "differ; upgrade transformers"
+            )
         if not job.is_started:
             self._start(self._batches[0])
         if not job.loss.has_labels:
