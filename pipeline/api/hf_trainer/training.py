@@ -249,14 +249,14 @@ class TrainingMixin(EvaluationMixin, CheckpointMixin):
 
     def _update_pipeline(self, num_items_in_batch: Any) -> float:
         job = self._running
+        if not job.is_started:
+            self._start(self._batches[0])
         if not self.accelerator.sync_gradients:  # the loop of transformers 5.15 makes no step at the end of a stream
             job.peers.warn_once(
                 f"the stream ends within an update: transformers {transformers.__version__} would carry these "
                 "gradients into the next epoch, but heturun applies them now without counting a step, so the weights "
                 "differ; upgrade transformers"
             )
-        if not job.is_started:
-            self._start(self._batches[0])
         if not job.loss.has_labels:
             raise UserError(
                 "the model was cut for predictions without labels; give the Trainer its train_dataset at once"
