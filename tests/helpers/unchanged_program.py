@@ -64,8 +64,8 @@ def train(trainer):
 def barriers(folder, batch_size):
     """The main rank prepares files, which the others read after each kind of barrier."""
 
-    def prepare(name):
-        if RANK == 0:
+    def prepare(name, rank=RANK):
+        if rank == 0:
             time.sleep(HEAD_START_S)
             (folder / name).touch()
 
@@ -74,7 +74,7 @@ def barriers(folder, batch_size):
     Accelerator(cpu=True).wait_for_everyone()
     exists.append((folder / "accelerator").exists())
     with PartialState().local_main_process_first():
-        prepare("state")
+        prepare("state", rank=int(os.environ.get("LOCAL_RANK", 0)))  # every host has a local main rank
         exists.append((folder / "state").exists())
     with arguments(folder, batch_size).main_process_first(local=False):
         prepare("arguments")

@@ -11,6 +11,7 @@ import pytest
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, heturun
 from tests.helpers.kubernetes import ControlPlane, Kubelet, Object, control_plane, wait_for
+from tests.helpers.unchanged_results import assert_short_program_as_stock, short_program
 
 pytestmark = [thorough, pytest.mark.timeout(600), pytest.mark.xdist_group("kubernetes")]
 
@@ -18,6 +19,7 @@ KINDS = "jobs,pods,services,secrets,persistentvolumeclaims"
 LAYOUTS = """
 from pipeline.placement import rcpu
 replicas = [[rcpu("w0", 0), rcpu("w1", 0)]]
+stages = [[rcpu("w0", 0)], [rcpu("w1", 0)]]
 """
 TRAIN = "python3 train_resnet.py --emulate 20,40 --batch-size 8 --max-steps 100 --checkpoint-every 10"
 
@@ -97,6 +99,18 @@ def test_a_lost_pod_restarts_the_job_from_its_checkpoint(
     plane.kubectl(*delete)
     wait_for("the deletion of all objects", lambda: not plane.kubectl("get", KINDS, "-l", delete[-1], "-o", "name"))
     assert plane.kubectl("get", KINDS, "-o", "name").split() in ([], ["service/kubernetes"])
+
+
+def test_a_trainer_program_has_the_stock_results(plane: ControlPlane, kubelet: Kubelet, tmp_path: Path) -> None:
+    (tmp_path / "layouts.py").write_text(LAYOUTS)
+    layout = ("--placement", f"{tmp_path}/layouts.py:stages")
+    delete = apply(plane, "--max-restarts", "0", "--trainer", *short_program(tmp_path), *layout)
+    status = run_to_end(plane, kubelet)
+    plane.kubectl(*delete)
+
+    assert "Complete" in outcomes(status)
+    assert "the loss of a batch is" in kubelet.logs()
+    assert_short_program_as_stock(tmp_path)
 
 
 def test_a_usage_error_fails_the_job_without_restarts(plane: ControlPlane, kubelet: Kubelet) -> None:

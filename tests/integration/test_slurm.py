@@ -16,6 +16,7 @@ from tests.helpers import algorithms_script
 from tests.helpers.algorithms_script import ONE_PIPELINE, assert_equals_reference
 from tests.helpers.heturun_jobs import HETURUN, ROOT
 from tests.helpers.slurm import Slurm, private_slurm
+from tests.helpers.unchanged_results import assert_short_program_as_stock, short_program
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("slurm")]
 
@@ -64,6 +65,14 @@ def test_a_submitted_pipeline_across_two_nodes_equals_a_plain_loop(slurm: Slurm,
     job = submit(slurm, tmp_path, sys.executable, algorithms_script.__file__, "default", *ONE_PIPELINE)
     assert slurm.wait_for_end(job)["JobState"] == "COMPLETED", slurm.log(job)
     assert_equals_reference(tmp_path, "default")
+
+
+@thorough
+def test_a_submitted_trainer_program_has_the_stock_results(slurm: Slurm, tmp_path: Path) -> None:
+    job = submit(slurm, tmp_path, "--trainer", *short_program(tmp_path), "--placement", "2x1")
+    assert slurm.wait_for_end(job)["JobState"] == "COMPLETED", slurm.log(job)
+    assert "the loss of a batch is" in slurm.log(job)
+    assert_short_program_as_stock(tmp_path)
 
 
 @thorough

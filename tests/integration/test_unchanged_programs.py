@@ -9,20 +9,19 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 
 import pytest
-import torch
 from safetensors.torch import load_file
 from torch.testing import assert_close
 
-from tests.conftest import ROOT, thorough
+from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, clean_environment
 from tests.helpers.local_hosts import free_port, local_hosts
+from tests.helpers.unchanged_results import SCRIPT, assert_as_stock
 
 pytest.importorskip("accelerate")
 pytest.importorskip("transformers", minversion="5.15")
 pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("unchanged_programs")]
 
 PYTHON = sys.executable
-SCRIPT = str(ROOT / "tests/helpers/unchanged_program.py")
 MODULE = ("-m", "tests.helpers.unchanged_program")
 ENTRY = ("-m", "heturun.trainer")
 LAUNCH = (*HETURUN, "-w", "2", "--trainer")
@@ -74,14 +73,6 @@ def output_of(tmp_path_factory):
         return folder
 
     return output
-
-
-def assert_as_stock(ours, stock, scenario, ranks=2):
-    for rank in range(ranks):
-        seen = torch.load(ours / f"{scenario}-{rank}.pt")
-        assert_close(seen, torch.load(stock / f"{scenario}-0.pt"), atol=1e-5, rtol=0)
-    for path in (stock / scenario).glob("*.safetensors"):
-        assert_close(load_file(ours / scenario / path.name), load_file(path), atol=1e-5, rtol=0)
 
 
 @thorough(except_cases=["heturun-*"])
