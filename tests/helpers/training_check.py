@@ -11,6 +11,7 @@ from pathlib import Path
 from pipeline.selfcheck.scenarios import SCENARIOS
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 
+LIMIT_S = 1800  # simulated GPUs are slow, and a worker gets a tenth of a core beside other tests
 NO_GPUS = {"CUDA_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": ""}
 ON_CPUS = {**dict.fromkeys(SCENARIOS, "passed"), "fp16": "not tried"}
 
@@ -35,7 +36,7 @@ def run_check(directory: Path, *only: str, prepare: str = "") -> subprocess.Comp
         (directory / "sitecustomize.py").write_text(f"import sys\nif 'heturun.preload' in sys.orig_argv: {prepare}\n")
         environment["PYTHONPATH"] = f"{directory}{os.pathsep}{ROOT}"
     output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    return subprocess.run(check_command(*only), cwd=directory, env=environment, timeout=800, **output)
+    return subprocess.run(check_command(*only), cwd=directory, env=environment, timeout=LIMIT_S, **output)
 
 
 def verdicts(report: str) -> dict[str, str]:

@@ -36,7 +36,7 @@ def switches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def finish_like_a_plain_loop(job: ReplanJob) -> None:
     (job.folder / FAST).touch()
-    assert job.finish(within_s=LIMIT_S) == 0, job.tail()
+    assert job.finish(within_s=3 * LIMIT_S) == 0, job.tail()
     torch.testing.assert_close(load_file(job.folder / "weights.safetensors"), plain_weights(), rtol=0, atol=1e-5)
 
 

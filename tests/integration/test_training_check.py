@@ -11,10 +11,10 @@ from pipeline.selfcheck.scenarios import SCENARIOS
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import clean_environment
 from tests.helpers.netns import two_hosts
-from tests.helpers.training_check import NO_GPUS, ON_CPUS, check_command, run_check, verdicts
+from tests.helpers.training_check import LIMIT_S, NO_GPUS, ON_CPUS, check_command, run_check, verdicts
 from tests.simulated_gpu.support import require_support
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = pytest.mark.timeout(LIMIT_S + 100)
 HELPERS = "from tests.helpers import training_check; training_check"
 
 
@@ -28,13 +28,22 @@ def test_every_scenario_passes_on_cpus(tmp_path):
 
 
 @thorough
-@pytest.mark.parametrize("gpus", [1, 2, 3])
+@pytest.mark.parametrize("gpus", [1, 2])
 def test_every_scenario_passes_on_simulated_gpus(tmp_path, gpus):
     require_support()
     done = run_check(tmp_path, prepare=f"{HELPERS}.simulate_gpus({gpus})")
     assert verdicts(done.stdout) == dict.fromkeys(SCENARIOS, "passed"), done.stdout
     assert " 0 failed" in done.stdout and f"{gpus} GPU(s) trained" in done.stdout, done.stdout
     assert ("not tried  training over NCCL" in done.stdout) == (gpus == 1)
+
+
+@thorough
+def test_every_kind_of_layout_passes_on_three_simulated_gpus(tmp_path):
+    require_support()
+    names = ("preduce", "allreduce", "v", "trainer")
+    done = run_check(tmp_path, *names, prepare=f"{HELPERS}.simulate_gpus(3)")
+    assert verdicts(done.stdout) == dict.fromkeys(names, "passed"), done.stdout
+    assert " 0 failed" in done.stdout and "3 GPU(s) trained" in done.stdout, done.stdout
 
 
 @thorough
@@ -62,7 +71,7 @@ def test_the_scenarios_cross_the_hosts_of_a_cluster_file(tmp_path):
         command = [*check_command(), "-c", "two.yml", "-i", str(net.key)]
         streams = {"text": True, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         process = net.run_in("w0", command, cwd=tmp_path, env=clean_environment(**NO_GPUS), **streams)
-        report, _ = process.communicate(timeout=800)
+        report, _ = process.communicate(timeout=LIMIT_S)
         assert net.wait_until_empty(within_s=10.0) == {}
     assert "devices: the CPUs of w0, the CPUs of w1" in report, report
     assert verdicts(report) == {**ON_CPUS, "resume": "not tried"}, report

@@ -88,7 +88,7 @@ def test_a_pipeline_survives_a_lost_host_truncated_snapshots_and_a_leaving_host(
             job.wait_for_training(3)
             assert job.numbers(RESUMED, 3) == job.numbers(BATCH, 2)[-1:]  # nothing is repeated
             (tmp_path / FAST).touch()
-            assert job.finish(within_s=LIMIT_S) == 0, job.tail()
+            assert job.finish(within_s=3 * LIMIT_S) == 0, job.tail()
         assert not stores(net, "w0") and not net.wait_until_empty(within_s=20)
         found, expected = dcp.read_weights(dcp.latest(net.private("w0") / "out/checkpoint")), plain_weights()
     assert len(found) == len(expected) - 1  # the tied weight comes once
@@ -127,7 +127,7 @@ def test_a_trainer_survives_a_lost_host_with_the_weights_of_the_stock_class(tmp_
             net.switch_off("w1")
             job.wait_until(job.relaunches, within_s=LIMIT_S)
             (tmp_path / FAST).touch()
-            assert job.finish(within_s=LIMIT_S) == 0, job.tail()
+            assert job.finish(within_s=3 * LIMIT_S) == 0, job.tail()
         assert job.numbers(r"made step (\d+)", 1) == [5, 6, 7, 8, 9] and not stores(net, "w0")
         for step in (3, snapshot_trainer.STEPS):
             found = dcp.read_weights(dcp.latest(net.private("w0") / f"out/checkpoint-{step}/heturun"))
