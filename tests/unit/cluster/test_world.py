@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import torch.distributed as dist
 
+from pipeline.cluster.channel import split_address
 from pipeline.cluster.exit_handler import is_secondary, report_failures
 from pipeline.cluster.rank_info import first_host, identify, tasks_on_node
 from pipeline.cluster.rendezvous import Networks, choose_address, common_address, networks, set_interface
@@ -389,7 +390,7 @@ def test_under_heturun_rank_zero_publishes_where_it_listens(tmp_path: Path, addr
     jobs = [start(tmp_path, FILES, **heturun_environment(rank), **told) for rank in range(4)]
     assert [finish(job) for job in jobs] == [(0, "")] * 4
     assert [(tmp_path / f"sum-{rank}").read_text() for rank in range(4)] == ["1", "1", "3", "3"]
-    assert json.loads((tmp_path / "store").read_text())[0] == address
+    assert split_address((tmp_path / "store").read_text())[0] == address
 
 
 @thorough

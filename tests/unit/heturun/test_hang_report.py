@@ -115,9 +115,9 @@ def test_the_table_is_printed_before_the_job_ends() -> None:
 @thorough
 def test_frozen_stage_is_reported_as_not_replying(tmp_path: Path) -> None:
     """The previous stage reports that it is waiting for the frozen one."""
-    values = f'{{"placement": "2x1", "epochs": 500, "timeout": 3.0, "partition": "{even_cut(2)}"}}'
+    timeout_s = 30.0  # also limits the wait for a rank that is still importing torch
+    values = f'{{"placement": "2x1", "epochs": 500, "timeout": {timeout_s}, "partition": "{even_cut(2)}"}}'
     code = f"""
-import threading
 sys.path.insert(0, {str(ROOT)!r})
 from tests.helpers import tiny_task as tiny
 from pipeline.train.loop.fit_loop import FitLoop
@@ -132,6 +132,7 @@ sys.argv = ["tiny.py", {str(tmp_path)!r}, {values!r}, "{{}}"]
 tiny.main()
 """
     with job("-w", "2", "--launcher", "local", code=code, more=("--placement", "2x1")) as running:
-        assert running.finish(within_s=120) != 0
+        assert running.finish(within_s=240) != 0
     rows = {line.split()[1]: line for line in running.lines if line.startswith("heturun: ") and "localhost/" in line}
+    assert rows.keys() == {"0", "1"}, "\n".join(running.lines)
     assert "stage 1" in rows["0"] and "no reply" in rows["1"], running.lines
