@@ -176,7 +176,7 @@ def test_a_source_that_is_newer_than_the_process_prevents_reuse(tmp_path, monkey
     module.__file__ = str(tmp_path / "edited.py")
     (tmp_path / "edited.py").write_text("SCALE = 2")
     with pytest.raises(NoDigest, match=r"edited\.py has changed"), monkeypatch.context() as patch:
-        patch.setattr(sys, "modules", {"edited": module})
+        patch.setattr(sys, "modules", {"edited": module, "psutil": sys.modules["psutil"]})
         program_digest.users_sources()
 
 
